@@ -1,5 +1,5 @@
 # One image for both roles: `--target orchestrator` has no torch, `--target worker` has it.
-FROM python:3.12-slim AS orchestrator
+FROM python:3.14-slim AS orchestrator
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY anabranch ./anabranch

@@ -1,5 +1,5 @@
 # Development commands. Every target sets up what it needs; .ci/run calls the same ones.
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 VENV   := .venv
 BIN    := $(VENV)/bin
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
@@ -12,10 +12,8 @@ KINDS  ?= order,shuffled,one-core,busy,stalls
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 TOOLS  := $(VENV)/tools# a separate environment for uv and pip-audit
 OLDEST := $(VENV)/oldest
-OLDEST_PYTHON := 3.10
 INSTALL_OLDEST := $(TOOLS)/bin/uv pip install --quiet --python $(OLDEST)
-# torch 2.4 warns about its own calls.
-PYTEST_OLDEST = $(OLDEST)/bin/python -m pytest $(PYTEST) -W 'ignore:You are using `torch.load`' -W 'ignore:`torch.cpu.amp.autocast'
+PYTEST_OLDEST = $(OLDEST)/bin/python -m pytest $(PYTEST)
 STAMP  := $(VENV)/.installed
 DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transformers
 
@@ -32,7 +30,6 @@ help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
 
 $(BIN)/python:
-	$(PYTHON) -c 'import sys; sys.exit("The versions in constraints.txt need Python >= 3.11, this is " + sys.version if sys.version_info < (3, 11) else 0)'
 	$(PYTHON) -m venv $(VENV)
 
 # pip would compile every module on one core. This uses all cores, and leaves rarely used modules to their first import.
@@ -76,11 +73,10 @@ test-changed: $(STAMP)  ## the slow and release tests that concern the files cha
 test-all: test test-slow test-release  ## quick, slow and release tests
 
 # The trainers come second, because they need newer versions of a few of our dependencies, such as safetensors.
-# uv downloads Python unless it finds one. PYENV_VERSION lets it find one of pyenv.
 test-oldest: export TORCHINDUCTOR_COMPILE_THREADS := 1
-test-oldest: $(TOOLS)/bin/uv  ## the core and every front end with the oldest Python and dependencies that pyproject.toml allows
+test-oldest: $(TOOLS)/bin/uv  ## the core and every front end with the oldest dependencies that pyproject.toml allows
 	rm -rf $(OLDEST) $(OLDEST).txt  # uv would keep its versions
-	PYENV_VERSION=$(OLDEST_PYTHON) $(TOOLS)/bin/uv venv --quiet --no-project --python $(OLDEST_PYTHON) $(OLDEST)
+	$(TOOLS)/bin/uv venv --quiet --no-project --python $(PYTHON) $(OLDEST)
 	$(TOOLS)/bin/uv pip compile --quiet --python $(OLDEST) --no-header --resolution lowest-direct --extra worker \
 	  -c tests/oldest/tools.txt -o $(OLDEST).txt pyproject.toml
 	$(INSTALL_OLDEST) -r $(OLDEST).txt -r tests/oldest/tools.txt -e .
@@ -98,7 +94,7 @@ test-windows: $(STAMP)  ## a built wheel with Windows' Python and torch under Wi
 cases: $(STAMP)  ## run the scripts in the folders CASES, two at a time, and list the wrong ones
 	$(BIN)/python -m scripts.cases $(CASES)
 
-record-release: $(STAMP)  ## store what this release offers, and a run folder that it has written, as run format FORMAT
+record-release: $(STAMP)  ## store a run folder that this release has written, as run format FORMAT
 	$(BIN)/python -m tests.released.record '$(FORMAT)'
 
 audit: $(TOOLS)/bin/uv  ## check the pinned dependencies for vulnerabilities (needs pypi.org)

@@ -66,7 +66,7 @@ services:
     build:
       context: .
       target: orchestrator
-    command: ["orchestrator", "--dir", "/home/anabranch/run", "--page-host", "0.0.0.0", "--page-port", "8765", "--drain-s", "90"]
+    command: ["synchronizer", "--dir", "/home/anabranch/run", "--page-host", "0.0.0.0", "--page-port", "8765", "--drain-s", "90"]
     environment: *url
     ports:
       - "127.0.0.1:8765:8765"

@@ -37,6 +37,7 @@ def requirements(task: TaskSpec) -> dict[str, str]:
 
 
 def check_requirements(task: TaskSpec) -> None:
+    """Raise one `UsageError` that names all missing packages."""
     missing = [package for package in requirements(task) if find_spec(package) is None]
     if missing:
         verb = "is" if len(missing) == 1 else "are"

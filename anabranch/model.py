@@ -59,10 +59,12 @@ def merger_for(spec: RunSpec, description: Mapping[str, Any] | None = None) -> M
 
 
 def flatten(arrays: Sequence[NDArray[Any]]) -> Float32:
+    """Concatenate a fragment's tensors into one float32 vector."""
     return np.concatenate([np.ascontiguousarray(a, dtype=np.float32).reshape(-1) for a in arrays])
 
 
 def unflatten(layout: Layout, flats: Sequence[Float32]) -> dict[str, Float32]:
+    """Return named tensor views into flat fragments, in layout order."""
     found = {
         tensor.name: flat[start:stop].reshape(tensor.shape)
         for fragment, flat in zip(layout.fragments, flats, strict=True)

@@ -9,17 +9,17 @@ from __future__ import annotations
 import logging
 import os
 import re
+import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from anabranch._util.compat import tomllib
 from anabranch._util.toml_files import TomlFile
 from anabranch._util.values import unquoted
 from anabranch.errors import SpecError
 from anabranch.merge.names import COARSE
-from anabranch.spec import RunSpec, parse_spec
+from anabranch.spec import REMOVED_FROM_JOB, RunSpec, parse_spec
 
 log = logging.getLogger("anabranch")
 
@@ -29,11 +29,25 @@ ENVIRONMENT_PREFIX = "ANABRANCH_"
 #: repeated here because importing the tasks requires torch.
 TEXT_OPTIONS = {
     "gpt": frozenset({"data", "column", "encoding", "optimizer"}),
-    "hf": frozenset({
-        "model", "data", "data_config", "split", "eval_data", "eval_split", "column", "columns", "encoding",
-        "checksum", "optimizer", "dtype", "lora_targets", "revision",
-    }),
-}  # fmt: skip
+    "hf": frozenset(
+        {
+            "model",
+            "data",
+            "data_config",
+            "split",
+            "eval_data",
+            "eval_split",
+            "column",
+            "columns",
+            "encoding",
+            "checksum",
+            "optimizer",
+            "dtype",
+            "lora_targets",
+            "revision",
+        }
+    ),
+}
 
 
 def load_spec(
@@ -43,7 +57,7 @@ def load_spec(
     data: dict[str, Any] = {}
     file = _file(path) if path is not None else None
     if file is not None:
-        data = _read_nones(file.data)
+        data = _migrate(_read_nones(file.data), file.name)
         if not data:
             log.warning("%s is empty: using the default settings", file.name)
     typed = [(name, key, text) for name, key, text in from_environment(environment)]
@@ -84,13 +98,13 @@ def parse_value(text: str) -> object:
         return None
     try:
         return tomllib.loads(f"x = {text}")["x"]
-    except (ValueError, RecursionError):  # not TOML, or beyond Python's digit or nesting limit
+    except ValueError, RecursionError:  # not TOML, or beyond Python's digit or nesting limit
         return text
 
 
 def _file(path: Path) -> TomlFile:
     if not path.exists():
-        raise SpecError(f"--spec {path}: no such file; write one with `anabranch orchestrator --print-config`")
+        raise SpecError(f"--spec {path}: no such file; write one with `anabranch synchronizer --print-config`")
     return TomlFile.read(path, "--spec")
 
 
@@ -160,6 +174,17 @@ def _read_nones(data: dict[str, Any]) -> dict[str, Any]:
         if isinstance(values, dict):
             converted[section] = {key: None if value == "none" else value for key, value in values.items()}
     return converted
+
+
+def _migrate(data: dict[str, Any], file_name: str) -> dict[str, Any]:
+    """Give the content of a `run.toml` its present form. `--print-config` has written every setting of its time."""
+    job = data.get("job")
+    if not isinstance(job, dict):
+        return data
+    for key in REMOVED_FROM_JOB:
+        if job.get(key) is False:
+            log.warning("%s: job.%s = false has no effect, since that setting no longer exists", file_name, key)
+    return data | {"job": {key: value for key, value in job.items() if key not in REMOVED_FROM_JOB}}
 
 
 def _assign(data: dict[str, Any], key: str, value: object) -> None:

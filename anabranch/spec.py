@@ -13,9 +13,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal, Self, get_args
 from unicodedata import normalize
 
+import tomli_w
 from pydantic import (
     AfterValidator,
     BaseModel,
@@ -29,7 +30,6 @@ from pydantic import (
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from anabranch._util import values
-from anabranch._util.compat import Self
 from anabranch.errors import SpecError
 from anabranch.merge.names import COARSE, Codec, Rule
 
@@ -53,12 +53,11 @@ MUTABLE = frozenset(
         "job.divide_evaluation",
         "job.exact_epochs",
         "job.global_batch",
-        "job.measured_rates",
+        "job.method",
         "job.micro_batch",
         "job.min_inner_steps",
         "job.spares",
         "job.stop_on_divergence",
-        "job.rate_boost",
         "job.scale_clipping",
         "evaluation.by",
         "evaluation.patience",
@@ -83,44 +82,14 @@ SCHEDULE = frozenset(
 #: Settings that a restart of `up` applies when they differ from its previous start.
 JOB = SCHEDULE | {"data.epochs", "evaluation.patience", "evaluation.prompt"}
 
-#: The message schema that introduced each setting. Runs on an older schema store these settings separately
-#: (`RunSpec.newer_than`).
-_SINCE: dict[str, int] = {
-    "rounds.adaptive": 2,
-    "limits.speed_factor": 2,
-    "limits.quarantine": 3,
-    "merge.weighting": 3,
-    "evaluation.by": 4,
-    "evaluation.patience": 4,
-    "evaluation.prompt": 4,
-    "job.exact_epochs": 5,
-    "job.global_batch": 5,
-    "job.micro_batch": 5,
-    "job.rate_boost": 7,
-    "job.scale_clipping": 7,
-    "job.measured_rates": 8,
-    "job.min_inner_steps": 8,
-    "job.spares": 8,
-    "job.divide_evaluation": 9,
-    "job.stop_on_divergence": 14,
-}
-_NEWEST = max(_SINCE.values())
+#: Settings of the section `job` that no longer exist. Stored definitions and `run.toml` files may still have them.
+REMOVED_FROM_JOB = ("measured_rates", "rate_boost")
 
-#: Defaults of earlier releases, which still apply to runs that were created with them.
-FORMER_DEFAULTS: dict[str, Any] = {
-    "workers.codec": "bf16",
-    "workers.broadcast": "bf16",
-    "merge.matrix": "orthogonal",
-    "merge.weighting": "tokens",
-    "job.rate_boost": False,
-    "job.scale_clipping": False,
-    "job.measured_rates": False,
-    "job.min_inner_steps": 8,
-    "job.spares": False,
+#: How a run behaved before each of these settings existed, where that differs from the present default.
+_BEFORE_THE_SETTING: dict[str, dict[str, Any]] = {
+    "merge": {"weighting": "tokens"},
+    "job": {"method": "local", "scale_clipping": False, "min_inner_steps": 8, "spares": False},
 }
-
-#: Stands for `merge.weighting = "auto"` beside a definition in an older schema, whose readers reject that value.
-AUTO_WEIGHTING = "merge.weighting.auto"
 
 #: Settings whose defaults adapt to the model's size. An explicit value is applied exactly (`RunSpec.pinned`).
 ELASTIC = ("checkpoint.every_s", "limits.superseded_ttl_s")
@@ -175,9 +144,10 @@ class RoundsSpec(Section):
         """Resolve the default `inner_steps = "auto"` to an adaptive H that starts at 8."""
         if not isinstance(data, dict):
             return data
-        silent = "inner_steps" not in data and data.get("later_inner_steps") is None
+        if "inner_steps" not in data and data.get("later_inner_steps") is None:
+            return data
         explicit = {key: value for key, value in data.items() if (key, value) != ("inner_steps", AUTO)}
-        return {"adaptive": silent or data.get("inner_steps") == AUTO, **explicit}
+        return {"adaptive": data.get("inner_steps") == AUTO, **explicit}
 
     @model_validator(mode="after")
     def _one_schedule(self) -> Self:
@@ -309,12 +279,11 @@ class DataSpec(Section):
 class JobSpec(Section):
     """The settings for how the workers divide a job's batch (`orchestrator/planning/`)."""
 
+    method: Literal["auto", "lockstep", "local"] = "auto"  # "auto": lockstep, unless `planning/lockstep.py` objects
     exact_epochs: bool = False  # count every example in full, even if the fleet's batch exceeds the recipe's
     global_batch: bool = False  # divide the batch of a task, as that of a shared script always is
     micro_batch: Literal["auto", "divide", "keep"] = "auto"  # "auto": divide it where that keeps the loss
-    measured_rates: bool = True  # see `RunSpec.measures_rates`
-    rate_boost: bool = True  # larger Adam steps on a part of the batch
-    scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`optimizer/clipping.py`)
+    scale_clipping: bool = True  # a higher limit on the gradient norm of a batch's part (`optimizer/clipping.py`)
     min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
     spares: bool = True  # use fewer workers where more are no faster, or harm the model (`orchestrator/planning/`)
     divide_evaluation: bool = True  # `engines/job_worker/evaluation/`
@@ -414,21 +383,24 @@ class RunSpec(Section):
     def explicit(self) -> dict[str, Any]:
         return self.flat(exclude_unset=True)
 
-    @property
-    def only_adjusts(self) -> bool:
-        """Whether only `JOB` settings were given. They adjust an existing run instead of defining it."""
-        return set() < self.explicit().keys() - {"name"} <= JOB
+    def conflict_with(self, stored: RunSpec) -> str | None:
+        """Return the key of an immutable setting that is named here, and has another value in the run `stored`."""
+        theirs = stored.flat()
+        for key, value in self.explicit().items():
+            if key not in MUTABLE | SCHEDULE and _composed(value) != _composed(theirs.get(key)):
+                return key
+        return None
 
-    def as_before(self, stored: RunSpec) -> RunSpec:
-        """Fill unspecified settings with the defaults that applied when the run `stored` was created."""
-        if self.only_adjusts:
-            return stored
-        data = _as_spelled(self.model_dump(), stored.model_dump())
-        for key, former in FORMER_DEFAULTS.items():
-            section, field = key.split(".")
-            mentioned = field in getattr(self, section).model_fields_set
-            if not mentioned and getattr(getattr(stored, section), field) == former:
-                data[section][field] = former
+    def applied_to(self, stored: RunSpec) -> RunSpec:
+        """Return the definition `stored` with the settings that are named here. All others keep their values."""
+        data = stored.model_dump()
+        named = self.model_dump(exclude_unset=True)
+        task = named.pop("task", {})
+        if task.get("name", stored.task.name) == stored.task.name:  # Another task would refuse these options.
+            task["options"] = stored.task.options | self.task.options
+        data["task"] = {"name": stored.task.name, **task}
+        for name, value in named.items():
+            data[name] = data[name] | value if isinstance(value, dict) else value
         return parse_spec(data)
 
     def pinned(self, *, stored: bool = False) -> frozenset[str]:
@@ -497,56 +469,31 @@ class RunSpec(Section):
         return self.model_copy(update={"rounds": self.rounds.model_copy(update={"inner_steps": inner_steps})})
 
     def mutable(self) -> dict[str, Any]:
+        """Return the current values of the mutable settings."""
         return {key: value for key, value in sorted(self.flat().items()) if key in MUTABLE or key in SCHEDULE}
-
-    def to_wire(self, schema: int) -> dict[str, Any]:
-        """Serialize for a message schema. Older readers reject keys that they do not know."""
-        data = self.model_dump(mode="json")
-        if schema < 5 and self.merge.weighting == AUTO:
-            data["merge"]["weighting"] = "tokens"
-        for key, since in _SINCE.items():
-            if schema < since:
-                section, _, field = key.partition(".")
-                del data[section][field]
-        if schema < 5:
-            del data["job"]
-        if schema < 4:
-            del data["evaluation"]
-        if schema < 2 and self.workers.broadcast == "int4":
-            data["workers"]["broadcast"] = "bf16"  # schema 1 has no differences, only full versions
-        return data
-
-    @property
-    def oldest_schema(self) -> int:
-        """The oldest message schema whose readers know this definition's merge rules."""
-        if {self.merge.matrix, self.merge.embedding} & {AUTO, "lift"}:
-            return 3
-        return 1
 
     @property
     def measures_rates(self) -> bool:
         """Whether a new job scales its steps by measured gradient noise, and averages its updates."""
-        return self.job.measured_rates and self.job.rate_boost and self.merge.matrix == AUTO
-
-    def newer_than(self, schema: int) -> dict[str, Any]:
-        """The mutable settings that `to_wire` leaves out, by key."""
-        newer = {key: value for key, value in self.mutable().items() if _SINCE.get(key, 1) > schema}
-        if schema < 5 and self.merge.weighting == AUTO:
-            newer.pop("merge.weighting", None)
-            newer[AUTO_WEIGHTING] = True
-        return newer
+        return self.merge.matrix == AUTO
 
     def to_toml(self) -> str:
         """Format the effective settings as `run.toml` (`--print-config`)."""
-        return "\n".join(_toml_lines(self.model_dump(mode="json"))) + "\n"
+        return tomli_w.dumps(_with_spelled_nones(self.model_dump(mode="json")))
 
 
-def _as_spelled(value: Any, other: Any) -> Any:
-    """Use the Unicode normalization of `other` for equivalent strings: macOS decomposes `ü`."""
-    if isinstance(value, dict) and isinstance(other, dict):
-        return {key: _as_spelled(item, other.get(key)) for key, item in value.items()}
-    same = isinstance(value, str) and isinstance(other, str) and normalize("NFC", value) == normalize("NFC", other)
-    return other if same else value
+def _with_spelled_nones(value: Any) -> Any:
+    """Replace each None by "none", which stands for it in `run.toml`, because TOML has no null."""
+    if isinstance(value, dict):
+        return {key: _with_spelled_nones(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_spelled_nones(item) for item in value]
+    return "none" if value is None else value
+
+
+def _composed(value: Any) -> Any:
+    """Return a text in the Unicode form in which equivalent ones are equal: macOS decomposes `ü`."""
+    return normalize("NFC", value) if isinstance(value, str) else value
 
 
 _DEEPEST = 32  # nesting depth
@@ -605,19 +552,19 @@ def _is_text(value: object) -> bool:
 def _is_plain(value: object) -> bool:
     try:
         return _is_text(to_jsonable_python(value))
-    except (PydanticSerializationError, ValueError):
+    except PydanticSerializationError, ValueError:
         return False
 
 
-def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
-    """Raise `SpecError` unless `key` is mutable in a release with this `schema`, which the frozen rules pass."""
-    mutable = {name for name in MUTABLE if _SINCE.get(name, 1) <= schema} | (SCHEDULE if schema >= 4 else set())
+def check_mutable(key: str, value: object) -> None:
+    """Raise `SpecError` unless the setting `key` can change at run time."""
+    mutable = MUTABLE | SCHEDULE
     if key in mutable:
         return
-    node: Any = RunSpec().to_wire(schema)
+    node: Any = RunSpec().model_dump(mode="json")
     for part in key.split("."):
         node = node.get(part, key) if isinstance(node, dict) else key
-    if schema >= 4 and key.startswith("task.options."):  # Only the task knows its options.
+    if key.startswith("task.options."):  # Only the task knows its options.
         node = None
     near = get_close_matches(key, mutable, 1)
     if node == key and near:
@@ -633,14 +580,18 @@ Place = Callable[[Sequence[str | int]], str]  # maps a key to its source (file a
 
 
 def parse_stored(data: Mapping[str, Any]) -> RunSpec:
-    """Validate the definition of an existing run, which keeps its behavior where a setting is newer than it."""
-    filled = dict(data)
-    for key in FORMER_DEFAULTS.keys() & _SINCE.keys():
-        name, field = key.split(".")
-        section = filled.get(name, {})
-        if isinstance(section, Mapping):
-            filled[name] = {field: FORMER_DEFAULTS[key], **section}
-    return parse_spec(filled)
+    """Validate the definition of an existing run, whichever release has stored it."""
+    return parse_spec(_migrate(data))
+
+
+def _migrate(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Give a stored definition its present form. The run keeps its behavior where a setting is newer than it."""
+    data = dict(stored)
+    for name, former in _BEFORE_THE_SETTING.items():
+        section = data.get(name, {})
+        if isinstance(section, Mapping):  # Validation names anything else.
+            data[name] = {key: value for key, value in {**former, **section}.items() if key not in REMOVED_FROM_JOB}
+    return data
 
 
 def parse_spec(data: Mapping[str, Any], place: Place = lambda key: "") -> RunSpec:
@@ -705,31 +656,3 @@ def _allowed_keys(location: tuple[int | str, ...], model: type[BaseModel]) -> st
             break
         model = annotation
     return ", ".join(sorted(model.model_fields))
-
-
-def _toml_lines(data: Mapping[str, Any], path: str = "") -> Iterable[str]:
-    tables = {key: value for key, value in data.items() if isinstance(value, dict)}
-    for key, value in data.items():
-        if key not in tables:
-            yield f"{_toml_key(key)} = {_toml_value(value)}"
-    for key, value in tables.items():
-        yield ""
-        yield f"[{path}{_toml_key(key)}]"
-        yield from _toml_lines(value, f"{path}{_toml_key(key)}.")
-
-
-def _toml_key(key: str) -> str:
-    if re.fullmatch(r"[A-Za-z0-9_-]+", key):
-        return key
-    return _toml_value(key)
-
-
-def _toml_value(value: object) -> str:
-    if value is None:
-        return '"none"'
-    if isinstance(value, dict):
-        return f"{{{', '.join(f'{_toml_key(key)} = {_toml_value(item)}' for key, item in value.items())}}}"
-    if isinstance(value, list):
-        return f"[{', '.join(map(_toml_value, value))}]"
-    text = json.dumps(value, ensure_ascii=False)  # TOML knows no surrogate pairs
-    return text.replace(chr(127), chr(92) + "u007f")

@@ -103,7 +103,7 @@ spec:
           image: anabranch-orchestrator
           # Use a subfolder: a run directory needs mode 0700, and this user does not own the volume's root.
           args:
-            - orchestrator
+            - synchronizer
             - --dir=/home/anabranch/runs/kubernetes
             - --page-host=0.0.0.0
             - --page-port=8765

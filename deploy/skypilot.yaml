@@ -16,12 +16,12 @@ workdir: . # a checkout of Anabranch
 secrets:
   ANABRANCH_URL: null
 
-# The image's python3 may be 3.10, which is too old, so uv provides the interpreter.
+# The image's python3 may be too old, so uv provides the interpreter.
 setup: |
   set -e
   python3 -m venv ~/uv
   ~/uv/bin/pip install uv
-  ~/uv/bin/uv venv --clear --python 3.12 ~/anabranch
+  ~/uv/bin/uv venv --clear --python 3.14 ~/anabranch
   ~/uv/bin/uv pip install --python ~/anabranch/bin/python '.[worker,hf]'
 
 # On a preemption notice, the worker exits with status 0. SkyPilot would consider the task done and not replace the

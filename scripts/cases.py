@@ -23,9 +23,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
-
-from anabranch._util.compat import StrEnum
 
 ROOT = Path(__file__).resolve().parents[1]
 INTERPRETERS = {".py": sys.executable, ".sh": "bash"}

@@ -24,6 +24,8 @@ INDIRECT = {
     "anabranch/orchestrator/": ["tests/fundamentals", "tests/promises"],
     "anabranch/queue/": ["tests/security"],
     "anabranch/identity/": ["tests/host/scheduler", "tests/released"],
+    "anabranch/inspection/": ["tests/host/scheduler", "tests/released"],
+    "anabranch/trials/": ["tests/host/scheduler", "tests/released"],
     "anabranch/frontends/": [
         "tests/frontends/comparison",
         "tests/frontends/trainers",

@@ -46,9 +46,17 @@ MAIN_API = {"share", "Loop", "connect", "is_sender", "join"}
 MAIN_COMMANDS = ("", "launch", "attach", "status", "export", "gpu-check", "up")
 #: Only Anabranch itself has a use for these members and errors.
 INTERNAL = {
-    "begin_step", "count_step", "begin_batch", "packed", "wants_loss", "warmth",
-    "MessageError", "PayloadError", "LeadershipLost", "ReplyTooLong",
-}  # fmt: skip
+    "begin_step",
+    "count_step",
+    "begin_batch",
+    "packed",
+    "wants_loss",
+    "warmth",
+    "MessageError",
+    "PayloadError",
+    "LeadershipLost",
+    "ReplyTooLong",
+}
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -22,7 +22,6 @@ import redis
 import typer.testing
 from hypothesis import HealthCheck, settings
 
-from anabranch._util import compat
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 from benchmarks.common.ports import reserved_port
 from tests.support import bytecode, rare_collections, stalls, warm_starts
@@ -99,7 +98,7 @@ def _bounded(test: Callable[..., Any], limit_s: float) -> Callable[..., Any]:
     @functools.wraps(test)
     async def bounded(*args: Any, **kwargs: Any) -> None:
         try:
-            async with compat.timeout(limit_s) as limit:
+            async with asyncio.timeout(limit_s) as limit:
                 await test(*args, **kwargs)
         except TimeoutError:
             if limit.expired():

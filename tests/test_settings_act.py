@@ -25,7 +25,7 @@ from anabranch.orchestrator.core.status.diagnosis import phase
 from anabranch.orchestrator.core.status.view import view
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import Version
-from anabranch.orchestrator.reporting.tape import Tape
+from anabranch.orchestrator.reporting.event_log import EventLog
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, copy_run
 from anabranch.queue.payloads.blobs import make_claim
@@ -241,7 +241,7 @@ def stored(spec: RunSpec) -> list[Any]:
     bench.steps(a=4)
     [order] = only(do.Merge, bench.contribute("a"))
     instructions = bench.commit(order)
-    batch_writer = BatchWriter(Keys("run"), Core(bench.state), global_model, Tape(None), RunRecord(spec, None))
+    batch_writer = BatchWriter(Keys("run"), Core(bench.state), global_model, EventLog(None), RunRecord(spec, None))
     transaction, _ = batch_writer.describe(Decisions(1, tuple(instructions), True), 0.0)
     return [argument for argument in transaction.script_arguments if isinstance(argument, int)]
 
@@ -329,10 +329,10 @@ ELSEWHERE = {"leader.lease_s", "checkpoint.every_s", "checkpoint.keep", "task.na
 ELSEWHERE |= {"limits.quarantine", "merge.weighting"}  # orchestrator/test_own_data.py
 ELSEWHERE |= {"evaluation.by", "evaluation.patience", "evaluation.prompt"}  # test_evaluations.py, test_job.py
 ELSEWHERE |= {"job.exact_epochs", "job.global_batch", "job.micro_batch"}  # the tests of core/job/ and engines/
-ELSEWHERE |= {"job.measured_rates"}  # engines/test_scaling.py
-ELSEWHERE |= {"job.rate_boost", "job.scale_clipping"}  # engines/test_rate_boost.py and test_clipping.py
+ELSEWHERE |= {"job.scale_clipping"}  # engines/optimizer/test_clipping.py
 ELSEWHERE |= {"job.min_inner_steps", "job.spares"}  # core/job/test_short_interval.py and test_spares.py
 ELSEWHERE |= {"job.divide_evaluation"}  # engines/evaluation/test_division.py
+ELSEWHERE |= {"job.method"}  # orchestrator/core/lockstep/test_steps.py
 ELSEWHERE |= {"job.stop_on_divergence"}  # orchestrator/core/job/test_strides.py
 
 
@@ -382,4 +382,4 @@ async def test_checkpoints_are_written_every_so_often(run_url: str, run_name: st
     async with real_bench(run_url, spec, directory=tmp_path) as run:
         run.add("w")
         await run.reach(1)
-        await wait_until(lambda: len(run.tape("checkpoint")) >= 2, "two were written without being asked for")
+        await wait_until(lambda: len(run.event_log("checkpoint")) >= 2, "two were written without being asked for")

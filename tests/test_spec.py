@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from anabranch.errors import SpecError
-from anabranch.queue.protocol.messages import unpack
+from anabranch.queue.protocol.messages import pack
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.settings import changed, load_spec, parse_value
 from anabranch.spec import MUTABLE, RunSpec, parse_spec, parse_stored
@@ -74,7 +74,7 @@ def test_options_of_any_object_are_refused_and_dates_are_text() -> None:
         parse_spec({"task": {"options": {"x": object()}}})
     given = ["task.options.x=2026-01-31", f"task.options.seed={2**64 - 1}"]
     spec = load_spec(overrides=given, environment={})
-    assert spec.to_wire(10**6)["task"]["options"] == {"x": "2026-01-31", "seed": 2**64 - 1}
+    assert spec.model_dump(mode="json")["task"]["options"] == {"x": "2026-01-31", "seed": 2**64 - 1}
 
 
 @pytest.mark.parametrize("text", ["9" * 5000, "[" * 5000 + "]" * 5000], ids=["digits", "brackets"])
@@ -166,8 +166,8 @@ def test_a_message_says_who_gave_the_value(tmp_path):
     with pytest.raises(SpecError) as raised:
         load_spec(file, environment={"ANABRANCH_DATA__EPOCHS": "0"}, overrides=["leader.lease_s=0"])
     said = str(raised.value)
-    assert "run.toml, line 3: rounds.quorum = 0: input should be greater than or equal to 1" in said
-    assert "run.toml, line 4: rounds.grace_cap_s = 'soon': expected a duration: seconds, or a number with" in said
+    assert "run.toml: rounds.quorum = 0: input should be greater than or equal to 1" in said
+    assert "run.toml: rounds.grace_cap_s = 'soon': expected a duration: seconds, or a number with" in said
     assert "ANABRANCH_DATA__EPOCHS: data.epochs = 0" in said
     assert "; leader.lease_s = 0" in said
 
@@ -304,9 +304,8 @@ CHANGES: dict[str, object] = {
     "job.stop_on_divergence": False,
     "job.exact_epochs": True,
     "job.global_batch": True,
+    "job.method": "lockstep",
     "job.micro_batch": "keep",
-    "job.measured_rates": False,
-    "job.rate_boost": False,
     "job.scale_clipping": False,
     "job.min_inner_steps": 4,
     "job.spares": False,
@@ -330,20 +329,44 @@ CHANGES: dict[str, object] = {
 }
 
 
-def test_what_a_definition_does_not_mention_is_as_the_stored_run_began_with_it():
-    stored = parse_spec({"workers": {"codec": "bf16", "broadcast": "bf16"}})
-    assert parse_spec({}).as_before(stored).hash == stored.hash
-    assert parse_spec({"workers": {"codec": "int4"}}).as_before(stored).workers.codec == "int4"
-    assert parse_spec({}).as_before(parse_spec({})) == parse_spec({})
-    other = parse_spec({"workers": {"codec": "fp32", "broadcast": "fp32"}})
-    assert parse_spec({}).as_before(other) == parse_spec({}), "that was said, and differs"
+STORED = {
+    "rounds": {"fragments": 2, "later_inner_steps": 64},
+    "workers": {"codec": "fp32", "broadcast": "fp32"},
+    "task": {"name": "hf", "options": {"model": "a", "data": "b"}},
+}
+
+
+@pytest.mark.parametrize(
+    ("named", "conflict"),
+    [
+        ({}, None),
+        ({"rounds": {"quorum": 3}, "workers": {"codec": "fp32"}, "task": {"options": {"learning_rate": 0.1}}}, None),
+        ({"workers": {"codec": "int4"}}, "workers.codec"),
+        ({"rounds": {"fragments": 64, "inner_steps": 64}}, "rounds.fragments"),
+        ({"task": {"options": {"data": "b", "column": "text"}}}, "task.options.column"),
+    ],
+)
+def test_only_a_named_immutable_setting_can_conflict_with_a_stored_run(named, conflict):
+    assert parse_spec(named).conflict_with(parse_spec(STORED)) == conflict
+
+
+def test_a_setting_that_is_not_named_keeps_its_stored_value():
+    stored = parse_spec(STORED)
+    named = {"rounds": {"fragments": 4}, "task": {"options": {"model": "c"}}}
+    expected = stored.flat() | {"rounds.fragments": 4, "task.options.model": "c"}
+    assert parse_spec(named).applied_to(stored).flat() == expected
+
+
+def test_another_task_does_not_inherit_the_stored_options():
+    task = parse_spec({"task": {"name": "synthetic"}}).applied_to(parse_spec(STORED)).task
+    assert (task.name, task.options) == ("synthetic", {})
 
 
 def test_a_name_in_another_spelling_is_no_other_definition():
     """As macOS writes accented letters, and a shell that completes them."""
     one, other = (parse_spec({"task": {"options": {"data": f"M{u}ller"}}}) for u in ("\xfc", "u\u0308"))
     assert one.hash != other.hash
-    assert one.as_before(other).hash == other.hash
+    assert one.conflict_with(other) is None
 
 
 def test_what_a_run_that_goes_on_overrules_is_listed():
@@ -393,33 +416,6 @@ def test_a_number_of_inner_steps_stays_one_until_it_is_to_go_by_itself(changes, 
         spec = spec.changed(f"rounds.{field}", value)
     assert (spec.rounds.inner_steps, spec.rounds.adaptive, spec.rounds.later_inner_steps) == rounds
     assert spec.paced(7) == parse_spec({"rounds": {**spec.rounds.model_dump(), "inner_steps": 7}})
-
-
-def test_members_of_an_older_schema_are_told_what_they_know():
-    """They refuse any other key, and hear of no differences."""
-    spec = parse_spec({"rounds": {"quorum": 3}})
-    told = spec.model_dump(mode="json")
-    del told["job"]["stop_on_divergence"]
-    assert spec.to_wire(13) == told
-    del told["job"]["divide_evaluation"]
-    assert spec.to_wire(8) == told
-    del told["job"]["spares"]
-    del told["job"]["measured_rates"], told["job"]["min_inner_steps"]
-    assert spec.to_wire(7) == told
-    del told["job"]["rate_boost"], told["job"]["scale_clipping"]
-    assert spec.to_wire(5) == told
-    del told["job"]
-    told["merge"]["weighting"] = "tokens"
-    assert spec.to_wire(4) == told
-    del told["evaluation"]
-    assert spec.to_wire(3) == told
-    del told["limits"]["quarantine"], told["merge"]["weighting"]
-    assert spec.to_wire(2) == told
-    del told["rounds"]["adaptive"], told["limits"]["speed_factor"]
-    told["workers"]["broadcast"] = "bf16"
-    assert spec.to_wire(1) == told
-    whole = parse_spec({"workers": {"broadcast": "fp32"}})
-    assert whole.to_wire(1)["workers"]["broadcast"] == "fp32"
 
 
 @pytest.mark.parametrize("key", ["rounds.fragments", "merge.outer_lr", "name", "rounds"])
@@ -478,18 +474,35 @@ def test_a_sweep_returns_from_a_fixed_to_an_adaptive_interval() -> None:
     assert changed(fixed, ["rounds.inner_steps=auto"]).rounds.adaptive
 
 
-@pytest.mark.parametrize("schema", [3, 4, 5])
-@pytest.mark.parametrize("weighting", ["auto", "tokens", "equal"])
-def test_the_weighting_is_stored_in_a_form_that_the_schema_knows(schema: int, weighting: str) -> None:
-    packed = RunRecord(RunSpec().changed("merge.weighting", weighting), None, schema).pack()
-    assert RunRecord.unpack(packed).spec.merge.weighting == weighting
-    stored = unpack(packed)
-    assert schema == 5 or "auto" not in (stored["spec"]["merge"]["weighting"], stored["newer"].get("merge.weighting"))
+@pytest.mark.parametrize(
+    ("newer", "weighting"),
+    [({}, "tokens"), ({"merge.weighting": "equal"}, "equal"), ({"merge.weighting.auto": True}, "auto")],
+)
+def test_the_settings_that_an_earlier_record_kept_apart_are_read(newer, weighting):
+    newer = newer | {"job.spares": True, "job.rate_boost": True}
+    record = {"schema": 2, "release": "0.8.1", "spec": {"seed": 3}, "newer": newer, "layout": None}
+    spec = RunRecord.unpack(pack(record)).spec
+    assert (spec.seed, spec.merge.weighting, spec.job.spares) == (3, weighting, True)
 
 
-def test_a_run_from_before_the_weighting_keeps_token_weights() -> None:
-    stored = parse_stored(RunSpec().to_wire(2))
-    assert stored.merge.weighting == RunSpec().as_before(stored).merge.weighting == "tokens"
+def test_a_stored_run_keeps_its_behavior_where_a_setting_is_newer():
+    stored = parse_stored({"job": {"rate_boost": False, "measured_rates": False}}).flat()
+    assert {key: value for key, value in stored.items() if value != RunSpec().flat()[key]} == {
+        "merge.weighting": "tokens",
+        "job.method": "local",
+        "job.scale_clipping": False,
+        "job.min_inner_steps": 8,
+        "job.spares": False,
+    }
+
+
+@pytest.mark.parametrize("value", ["true", "false"])
+def test_a_file_with_the_removed_settings_opens_and_names_those_that_had_an_effect(tmp_path, caplog, value):
+    path = tmp_path / "run.toml"
+    path.write_text(f"[job]\nmeasured_rates = true\nrate_boost = {value}\nspares = false\n")
+    assert load_spec(path, environment={}).explicit() == {"job.spares": False}
+    assert ("job.rate_boost = false has no effect" in caplog.text) == (value == "false")
+    assert "measured_rates" not in caplog.text
 
 
 def test_a_printed_definition_does_not_contradict_the_weighting_that_the_run_chose() -> None:

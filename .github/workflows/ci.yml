@@ -23,7 +23,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # The tests install Debian packages, and start SSH servers in network namespaces. Both need root.
       - run: sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: sudo env "PATH=$PATH" .ci/run
@@ -35,7 +35,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.13"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -55,6 +55,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make setup
       - run: .venv/bin/python -m pytest tests/platforms tests/fundamentals

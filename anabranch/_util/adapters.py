@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 from pydantic import TypeAdapter
 
-T = TypeVar("T")
 
-
-def adapter_for(kind: type[T]) -> TypeAdapter[T]:
+def adapter_for[T](kind: type[T]) -> TypeAdapter[T]:
     """Return `TypeAdapter(kind)`. Older releases of pydantic would look for the fields' types in the wrong module."""
     _resolve_fields(kind, set())
     return TypeAdapter(kind)

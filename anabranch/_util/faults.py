@@ -68,6 +68,7 @@ def arm_from_environment(environment: Mapping[str, str] = os.environ) -> None:
 
 
 def _at_passage(passage: int, action: Callable[[], None]) -> Callable[[], None]:
+    """Return a function that performs the action only at its call number `passage`."""
     seen = 0
 
     def act() -> None:

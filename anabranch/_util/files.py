@@ -25,5 +25,6 @@ def replacing(path: Path, *, is_private: bool = False) -> Iterator[BinaryIO]:
 
 
 def write_atomically(path: Path, content: str | bytes, *, is_private: bool = False) -> None:
+    """Replace a file's content at once. Text is written as UTF-8, and only its owner can read a private file."""
     with replacing(path, is_private=is_private) as file:
         file.write(content.encode() if isinstance(content, str) else content)

@@ -7,14 +7,9 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
-from anabranch._util import compat
-from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.system import IS_WINDOWS
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 INLINE_BYTES = 64 * 1024
 """Hashing or decoding less than this is quicker than handing it to a thread."""
@@ -29,14 +24,14 @@ def fill_standard_descriptors() -> None:
     os.close(descriptor)
 
 
-def run_async(work: Coroutine[Any, Any, T]) -> T:
+def run_async[T](work: Coroutine[Any, Any, T]) -> T:
     """`asyncio.run` on uvloop, in whichever thread calls it."""
     if IS_WINDOWS:
-        return compat.run(work)
+        return asyncio.run(work)
     import uvloop
 
     fill_standard_descriptors()
-    with compat.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.get_loop().set_exception_handler(_handle)
         result: T = runner.run(work)
     return result
@@ -48,14 +43,14 @@ def _handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         loop.default_exception_handler(context)
 
 
-async def off_loop(size: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def off_loop[**P, T](size: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call `function` in a thread, or inline if its input `size` is too small to be worth it."""
     if size <= INLINE_BYTES:
         return function(*args, **kwargs)
     return await asyncio.to_thread(function, *args, **kwargs)
 
 
-async def in_daemon_thread(function: Callable[[], T]) -> T:
+async def in_daemon_thread[T](function: Callable[[], T]) -> T:
     """Run work that is safe to abandon. Unlike `asyncio.to_thread`, this does not delay the process's exit."""
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()  # cancelling the waiter must not cancel the future
@@ -107,7 +102,7 @@ async def run_all(works: Iterable[Coroutine[Any, Any, None]], name: str) -> None
         await end_tasks(*tasks)
 
 
-async def run_beside(work: Coroutine[Any, Any, T], helper: Coroutine[Any, Any, None], name: str) -> T:
+async def run_beside[T](work: Coroutine[Any, Any, T], helper: Coroutine[Any, Any, None], name: str) -> T:
     """Return the result of `work`. The `helper` runs until then at most, and its error ends the work."""
     working = asyncio.create_task(work, name=name)
     helping = asyncio.create_task(helper, name=f"{name}: helper")

@@ -1,6 +1,8 @@
 """Recordings for replay: rotating, self-contained segment files of msgpack frames.
 
 Flushed frames survive a process crash, and readers skip a truncated last frame.
+
+Every release can read a recording, but only the one that wrote it makes the same decisions and the same bits again.
 """
 
 from __future__ import annotations
@@ -8,13 +10,16 @@ from __future__ import annotations
 import logging
 import os
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgpack
+
+from anabranch._version import VERSION
+from anabranch.errors import UsageError
 
 log = logging.getLogger("anabranch.synchronizer")
 
@@ -23,6 +28,7 @@ _SUFFIX = ".frames.z"
 _UNFLUSHED_BYTES = 256 * 1024
 _CHUNK = 1 << 20
 AGAIN_S = 60.0  # between two tries to write on a full disk
+UNNAMED_RELEASE = "0.21.4"  # stands for the writer of a recording that names none, since it can replay all of those
 
 
 def segments(folder: Path) -> list[Path]:
@@ -30,7 +36,7 @@ def segments(folder: Path) -> list[Path]:
     return sorted(folder.glob(f"*{_SUFFIX}"))
 
 
-def read_frames(path: Path) -> Iterator[list[Any]]:
+def read_frames(path: Path) -> Generator[list[Any]]:
     """Yield a segment's frames, or none if it was rotated away. A tail damaged by power loss is logged and
     skipped."""
     decompressor = zlib.decompressobj()
@@ -46,6 +52,30 @@ def read_frames(path: Path) -> Iterator[list[Any]]:
                 yield from unpacker
                 return
             yield from unpacker
+
+
+def replayable(paths: Sequence[Path], release_of: Callable[[list[Any]], str]) -> list[Path]:
+    """Leave out the segments that other releases have written, with a warning.
+
+    `release_of` gets a segment's first frame. Raises `UsageError` if only other releases have written segments.
+    """
+    releases = {}
+    for path in paths:
+        with closing(read_frames(path)) as frames:
+            if (first := next(frames, None)) is not None:
+                releases[path] = release_of(first)
+    last_foreign = {release: path for path, release in releases.items() if release != VERSION}
+    for release, path in last_foreign.items():
+        if VERSION not in releases.values():
+            raise UsageError(needs_release(path.parent, release))
+        log.warning("%s", needs_release(f"{path.parent}, up to {path.name},", release))
+    return [path for path in paths if releases.get(path, VERSION) == VERSION]
+
+
+def needs_release(recording: Path | str, release: str) -> str:
+    """Return the message for a recording that another release has written."""
+    writer = f"{release} or earlier" if release == UNNAMED_RELEASE else release
+    return f"{recording} was written by anabranch {writer}, and this is {VERSION}: install {release} to replay it"
 
 
 def _readable(chunk: bytes, decompressor: Any) -> bytes:
@@ -80,6 +110,7 @@ class Segments:
 
     @property
     def full(self) -> bool:
+        """Whether the segment should be rotated."""
         return self._file is not None and self._written >= self._segment_bytes
 
     def start(self, frame: bytes) -> None:
@@ -101,6 +132,7 @@ class Segments:
             self.flush()
 
     def add(self, frame: bytes) -> None:
+        """Buffer a frame for the open segment. Without one, the frame is dropped."""
         if self._file is not None:
             self._waiting.append(frame)
             self._waiting_bytes += len(frame)

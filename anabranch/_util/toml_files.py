@@ -1,18 +1,16 @@
-"""Reads user-written TOML files, and finds a key's line for error messages."""
+"""Reads user-written TOML files, with errors that name the file and the fault."""
 
 from __future__ import annotations
 
-import codecs
 import re
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch._util.compat import tomllib
+from anabranch._util.text import unicode_encoding
 from anabranch.errors import SpecError
-
-_MARKS = {codecs.BOM_UTF16_LE: "UTF-16", codecs.BOM_UTF16_BE: "UTF-16"}
 
 
 @dataclass(frozen=True)
@@ -20,7 +18,6 @@ class TomlFile:
     """A parsed file. `name` is the option and path to show in messages."""
 
     name: str
-    text: str
     data: dict[str, Any]
 
     @classmethod
@@ -31,14 +28,14 @@ class TomlFile:
             raw = path.read_bytes()
         except OSError as error:
             raise SpecError(f"{name}: cannot be read: {error.strerror}") from None
-        encoding = next((found for mark, found in _MARKS.items() if raw.startswith(mark)), None)
-        if encoding:
+        encoding = unicode_encoding(raw).upper()
+        if not encoding.startswith("UTF-8"):  # TOML allows no other, so other tools would refuse the file too.
             raise SpecError(
                 f"{name}: not valid TOML: its encoding is {encoding}, as PowerShell's > writes it; save it as UTF-8"
             )
         try:
             text = raw.decode("utf-8-sig")
-            return cls(name, text, tomllib.loads(text))
+            return cls(name, tomllib.loads(text))
         except UnicodeDecodeError as error:
             line = raw.count(b"\n", 0, error.start) + 1
             raise SpecError(
@@ -48,23 +45,8 @@ class TomlFile:
             raise SpecError(f"{name}: not valid TOML: {error}{_quoted(text, str(error))}") from None
 
     def place(self, key: Sequence[str | int]) -> str:
-        """Return the file and line that define the key, or else its nearest parent."""
-        lines = (self._line(key[:length]) for length in range(len(key), 0, -1))
-        found = next((line for line in lines if line is not None), None)
-        if found is None:
-            return self.name
-        return f"{self.name}, line {found}"
-
-    def _line(self, key: Sequence[str | int]) -> int | None:
-        """Find the key's line by parsing ever longer prefixes, with a dummy value on the last line."""
-        names = [part for part in key if isinstance(part, str)]
-        lines = self.text.splitlines()
-        for number, line in enumerate(lines):
-            if any(name in line for name in names):
-                begun = re.sub(r"=.*", "= 0", line)
-                if _leads_to("\n".join([*lines[:number], begun]), key):
-                    return number + 1
-        return None
+        """Return where a key was set, as `spec.explain` asks. That is the file, since the parser keeps no lines."""
+        return self.name
 
 
 def _quoted(text: str, message: str) -> str:
@@ -73,16 +55,3 @@ def _quoted(text: str, message: str) -> str:
     if not found:
         return ""
     return f": {text.splitlines()[int(found[1]) - 1]!a:.80}"
-
-
-def _leads_to(text: str, key: Sequence[str | int]) -> bool:
-    """Whether these lines give the key a value, or something that it would be in."""
-    try:
-        node: Any = tomllib.loads(text)
-        for part in key:
-            if node == 0:
-                return True  # the dummy value replaced an inline table
-            node = node[part]
-    except (ValueError, RecursionError, LookupError, TypeError):
-        return False
-    return True

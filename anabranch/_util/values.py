@@ -41,10 +41,12 @@ def seconds(text: str) -> float:
 
 
 def minutes(text: str) -> float:
+    """Parse a duration into minutes."""
     return _sum(text, _as_one(_SECONDS, 60.0), 'a duration: minutes, or a number with s, min or h, as in "90 s"')
 
 
 def hours(text: str) -> float:
+    """Parse a duration into hours."""
     return _sum(text, _as_one(_SECONDS, 3600.0), 'a duration: hours, or a number with min, h or d, as in "2 d"')
 
 
@@ -155,6 +157,7 @@ def list_some(names: Sequence[str], limit: int = 5) -> str:
 
 
 def size_text(value: float) -> str:
+    """Format a number of bytes in decimal units, such as `1.5 MB`."""
     for limit, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB")):
         if value >= limit:
             return f"{brief(value / limit, 3)} {unit}"
@@ -162,6 +165,7 @@ def size_text(value: float) -> str:
 
 
 def rate_text(bytes_per_s: float) -> str:
+    """Format a rate in bits per second, such as `100 Mbit/s`."""
     bits = 8 * bytes_per_s
     if bits >= 1e9:
         return f"{brief(bits / 1e9)} Gbit/s"

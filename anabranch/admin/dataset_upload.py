@@ -85,6 +85,7 @@ async def _task(redis: Redis, url: RunUrl) -> TaskSpec:
 
 
 def _places(task: TaskSpec, data: Path | None) -> dict[str, Path]:
+    """Return the local path for each data option."""
     named = {key: str(task.options[key]) for key in DATA_OPTIONS if task.options.get(key)}
     if not named and data is None:
         raise UsageError("task.options.data is not set, so there is nothing to share: name the data with --data")
@@ -111,7 +112,7 @@ def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
     elif options.get("chat"):
         files = record_files(place)
     else:
-        files = text_files(place, str(options.get("column") or ""))
+        files = text_files(place, str(options.get("column") or ""), str(options.get("encoding") or ""))
     size = sum(file.stat().st_size for file in files)
     if size > MAX_BYTES:
         raise UsageError(

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-from anabranch._util import compat
 from anabranch._version import OLDEST_PYTHON
 from anabranch.admin.operate import operator
 from anabranch.errors import ServerError, UsageError
@@ -93,6 +93,7 @@ async def invitations(url: RunUrl) -> list[dict[str, Any]]:
 
 
 def role_lines(url: RunUrl) -> list[str]:
+    """Return the commands that create a server user for each role, and one for a member."""
     keys = Keys(url.run)
     users = {access.role_user(url.run, role): rules for role, rules in access.role_rules(keys).items()}
     users[Invitation(url.run, SOMEBODY).user] = access.member_rules(keys, SOMEBODY)
@@ -154,7 +155,7 @@ async def _silence(redis: Redis, url: RunUrl) -> str | None:
     """Ping a server, and return the error or None."""
     try:
         with plainly(url):
-            async with compat.timeout(ANSWER_S):
+            async with asyncio.timeout(ANSWER_S):
                 await redis.ping()
     except ServerError as error:
         return str(error)

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from redis.exceptions import ResponseError
 
-from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.errors import (
     AnabranchError,
@@ -28,22 +27,22 @@ from anabranch.errors import (
 )
 from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.view import ledger_rows
+from anabranch.orchestrator.reporting.event_log import ROUTINE
 from anabranch.orchestrator.reporting.history import RunHistory
-from anabranch.orchestrator.reporting.tape import ROUTINE
 from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
 from anabranch.queue.client.durability import NotStored, confirm_appended
 from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.releases import check_leader
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.runs import Holding, holdings, recently_active, remove_payloads, remove_run
 from anabranch.queue.client.scripts import FencedWriter
 from anabranch.queue.client.server_errors import words
-from anabranch.queue.client.streams import last_id, order, send_command, setting
+from anabranch.queue.client.streams import last_id, order, send_command
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.routing import ANSWER_S
 from anabranch.queue.protocol.keys import STATUS_FIELD, Keys
 from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest
 from anabranch.queue.protocol.records import RunRecord, look_back, no_such_run, read_event, read_run, read_status
-from anabranch.queue.protocol.refusals import had_nothing_to_write
 from anabranch.spec import RunSpec, TaskSpec
 
 if TYPE_CHECKING:
@@ -87,7 +86,7 @@ async def obeyed(
     """
     async with operator(url) as redis:
         keys = Keys(url.run)
-        newest: Any = await redis.xrevrange(keys.tape, count=1)
+        newest: Any = await redis.xrevrange(keys.event_log, count=1)
         after = newest[0][0].decode() if newest else "0-0"
         identity = await _send(redis, url, action, key, value, by)
         expected = 2 if action == "stop" else 1  # a stop is announced, then writes a checkpoint
@@ -95,7 +94,7 @@ async def obeyed(
         started = time.monotonic()
         while True:
             # Block instead of polling: the server may exit right after a stop.
-            found: Any = await redis.xread({keys.tape: after}, block=LOOK_MS)
+            found: Any = await redis.xread({keys.event_log: after}, block=LOOK_MS)
             if found:
                 for entry, fields in found[0][1]:
                     after = entry.decode()
@@ -117,7 +116,7 @@ async def _check_outcome(redis: Redis, action: str, event: dict[str, Any]) -> No
     if event["kind"] == "refused":
         raise UsageError(reason)
     if event["kind"] == "trouble" and event.get("where") == "":
-        if not had_nothing_to_write(reason):
+        if not event.get("nothing_to_write"):
             raise CheckpointError(f"{reason}; free space, or run `anabranch checkpoint DIR --to FOLDER` on the host")
         if action == "checkpoint":
             raise CheckpointError(reason)
@@ -151,8 +150,9 @@ async def _send(redis: Redis, url: RunUrl, action: str, key: str, value: Any, by
     record = await read_run(redis, keys)
     if record is None:  # a queued command must not affect a later run
         raise UsageError(await no_such_run(redis, url.run))
+    await check_leader(redis, keys, record)
     if action == "set":
-        key, value = setting(record.spec, key, value)
+        record.spec.changed(key, value)  # Refuse a wrong value here, even if no synchronizer is running.
     return await send_command(redis, keys, action, key=key, value=value, by=by)
 
 
@@ -187,7 +187,7 @@ async def status(url: RunUrl) -> dict[str, Any]:
         return shown
 
 
-async def statuses(url: RunUrl) -> AsyncGenerator[dict[str, Any], None]:
+async def statuses(url: RunUrl) -> AsyncGenerator[dict[str, Any]]:
     """Yield the current `status` again and again, through one connection."""
     async with operator(url) as redis:
         while True:
@@ -208,7 +208,7 @@ async def _read_status(redis: Redis, url: RunUrl) -> dict[str, Any]:
         return empty
     entries: Any = []
     with suppress(CommandRefused):  # invited members cannot read the event log
-        entries = await redis.xrevrange(keys.tape, count=EVENTS_SHOWN)
+        entries = await redis.xrevrange(keys.event_log, count=EVENTS_SHOWN)
     trouble = await _refuses_writes(redis, keys)
     shown = read_status(stored)
     if trouble is not None:
@@ -224,12 +224,14 @@ async def _read_status(redis: Redis, url: RunUrl) -> dict[str, Any]:
 
 
 async def has_task(url: RunUrl) -> bool:
+    """Whether the run's definition chooses a task for `anabranch worker`."""
     async with operator(url) as redis:
         record = await read_run(redis, Keys(url.run))
     return record is not None and record.spec.task != TaskSpec()
 
 
 async def posted_jobs(url: RunUrl) -> list[dict[str, Any]]:
+    """Read the list of jobs that the host of a `launch --on` keeps on its server."""
     async with operator(url) as redis:
         data = await redis.get(Keys(url.run).host_jobs)
     if data is None:
@@ -239,6 +241,7 @@ async def posted_jobs(url: RunUrl) -> list[dict[str, Any]]:
 
 
 async def curves(url: RunUrl) -> RunHistory:
+    """Read the run's metric history."""
     async with operator(url) as redis:
         stored: Any = await redis.hgetall(Keys(url.run).history)
     return RunHistory(stored)
@@ -253,17 +256,17 @@ async def happened(url: RunUrl, most: int) -> list[dict[str, Any]]:
     return found[::-1]
 
 
-async def tape(url: RunUrl, *, follow: bool = False) -> AsyncIterator[dict[str, Any]]:
+async def event_log(url: RunUrl, *, follow: bool = False) -> AsyncIterator[dict[str, Any]]:
     """Yield the server's events, oldest first, and with `follow` all later ones."""
     keys = Keys(url.run)
     after = b"0-0"
     async with operator(url) as redis:
         if await read_run(redis, keys) is None:
             raise UsageError(await no_such_run(redis, url.run))
-        newest = await last_id(redis, keys.tape)  # fix the end now: a slow link would never catch up
+        newest = await last_id(redis, keys.event_log)  # fix the end now: a slow link would never catch up
         while follow or order(after) < order(newest):
             options = {"block": FOLLOW_MS} if follow else {}
-            found: Any = await redis.xread({keys.tape: after}, count=PAGE, **options)
+            found: Any = await redis.xread({keys.event_log: after}, count=PAGE, **options)
             if found:
                 for entry, fields in found[0][1]:
                     after = entry
@@ -296,7 +299,7 @@ async def _primaries(redis: Redis) -> AsyncIterator[list[Redis]]:
     async with whole_cluster(redis, primaries=True) as servers:
         for server in servers:
             with plainly(url_of(server)):
-                async with compat.timeout(ANSWER_S):
+                async with asyncio.timeout(ANSWER_S):
                     await server.ping()
         yield servers
 
@@ -429,7 +432,7 @@ async def _second_server(
     stack.push_async_callback(redis.aclose)
     try:
         with plainly(url.beside(address)):
-            async with compat.timeout(ANSWER_S):
+            async with asyncio.timeout(ANSWER_S):
                 await redis.ping()
     except ServerError:
         if requested:

@@ -112,9 +112,7 @@ class _Client:
             await asyncio.sleep(RETRY_S)
         reply = await self._ask_once(details)
         if reply is None:
-            raise CheckpointError(
-                f"no synchronizer of release 0.5.0 or newer leads run {self._keys.run}: start or upgrade it"
-            )
+            raise CheckpointError(f"no synchronizer leads run {self._keys.run}: start one")
         return reply
 
     async def aclose(self) -> None:
@@ -127,7 +125,7 @@ class _Client:
             if connection is not None:  # `aclose` would leave the TLS shutdown unfinished.
                 await connection.disconnect()
         with suppress(*OUTAGE):
-            await pubsub.aclose()  # type: ignore[no-untyped-call]
+            await pubsub.aclose()
 
     async def _subscribed(self) -> PubSub:
         if self._pubsub is None:

@@ -11,7 +11,7 @@ from typing import Any
 from anabranch.chaos import barriers
 from anabranch.chaos.faults import plan
 from anabranch.chaos.storm import Storm, StormOptions
-from anabranch.orchestrator.reporting.tape import events_in
+from anabranch.orchestrator.reporting.event_log import events_in
 
 
 async def chaos(options: StormOptions, log_line: Callable[[str], None]) -> dict[str, Any]:

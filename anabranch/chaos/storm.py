@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from anabranch._util import compat
 from anabranch.admin.operate import status
 from anabranch.chaos.faults import OF_LINKS, Fault, Kind
 from anabranch.chaos.relay import Relay
@@ -122,7 +121,7 @@ class Storm:
         chosen = [word for setting in SETTINGS for word in ("--set", setting)]
         self._start(
             "synchronizer",
-            ["anabranch", "orchestrator", "--dir", str(self.directory / "run"), "--no-page", *chosen],
+            ["anabranch", "synchronizer", "--dir", str(self.directory / "run"), "--no-page", *chosen],
             self.url,
         )
 
@@ -160,7 +159,7 @@ class Storm:
     async def _inject_faults(self, server: EmbeddedServer) -> None:
         seconds = 60 * self.options.minutes
         left = list(self.faults)
-        async with compat.TaskGroup() as tasks:
+        async with asyncio.TaskGroup() as tasks:
             while self.now < seconds:
                 while left and left[0].at_s <= self.now:
                     tasks.create_task(self._strike(left.pop(0), server), name="fault")

@@ -125,6 +125,7 @@ def replace_state(place: Place, name: str, state: bytes) -> None:
 
 
 def _evaluation(place: Place, name: str) -> tuple[float | None, float | None]:
+    """Return the loss and the score, each if it is stored."""
     try:
         with place.open(name, EVALUATION) as file:
             data = file.read()

@@ -61,6 +61,7 @@ def above(where: str | Path) -> tuple[str | Path, str] | None:
 
 
 def below(where: str | Path, name: str) -> str | Path:
+    """Return the location of `name` within a folder or a URL."""
     if isinstance(where, Path):
         return where / name
     if where.endswith("/"):
@@ -101,7 +102,7 @@ class Folder:
         """Bytes of a file; None if it is not there."""
         try:
             return (self._path / name / file).stat().st_size
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def open(self, name: str, file: str) -> BinaryIO:
@@ -148,6 +149,7 @@ class Folder:
             shutil.rmtree(folder)
 
     def move_all(self, folder: str) -> None:
+        """Move the checkpoints into a folder below this one."""
         for name in self.names():
             (self._path / folder).mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._path / name).replace(self._path / folder / name)
@@ -171,7 +173,7 @@ class Folder:
             try:
                 temporary.mkdir(mode=0o700)
                 lock = os.open(temporary, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            except (FileExistsError, FileNotFoundError):  # another writer was faster, or swept before we had the lock
+            except FileExistsError, FileNotFoundError:  # another writer was faster, or swept before we had the lock
                 if not self._path.is_dir():
                     raise  # The whole folder is being deleted.
                 continue
@@ -302,6 +304,7 @@ Place = Folder | ObjectStore
 
 
 def _file_system(where: str) -> tuple[Any, str]:
+    """Return the fsspec file system of a URL and the path within it. Raises `UsageError` if a package is missing."""
     import fsspec
     from fsspec.registry import known_implementations
 

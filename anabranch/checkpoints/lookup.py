@@ -17,6 +17,7 @@ EARLIER = "options/earlier-checkpoints"  # the checkpoints that were left in for
 
 
 def location_of(where: str | Path) -> str | Path:
+    """Return the location to which a run directory's new checkpoints are written."""
     return next(iter(_lines(where, LOCATION)), None) or below(where, FOLDER)
 
 
@@ -45,7 +46,7 @@ def _lines(where: str | Path, file: str) -> list[str]:
         return []
     try:
         text = (values.folder(where) / file).read_text("utf-8-sig", "replace")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     if "\0" in text:
         raise UsageError(f"{values.folder(where) / file} is not UTF-8 text: correct it, or pass `up` --checkpoints")

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch._version import VERSION
 from anabranch.checkpoints.location import MANIFEST, Place, above, log, number_of, open_place
@@ -39,8 +39,6 @@ _KEYS: dict[str, type] = {
     "files": dict,
 }
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class Restored:
@@ -57,12 +55,13 @@ class Restored:
 
     @property
     def description(self) -> dict[str, Any]:
-        """Model metadata, stored since 0.2.0 (`workers/model/description.py`)."""
+        """Model metadata, if the checkpoint has any (`workers/model/description.py`)."""
         found = self.manifest.get("description")
         return found if isinstance(found, dict) else {}
 
     @property
     def tokens(self) -> int:
+        """The run's merged tokens at this checkpoint."""
         return int(self.manifest["tokens"])
 
 
@@ -182,7 +181,7 @@ def load_manifest(place: Place, name: str) -> dict[str, Any]:
     try:
         with place.open(name, MANIFEST) as file:
             manifest = json.loads(file.read())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise CheckpointError(f"{MANIFEST} is missing: the checkpoint is incomplete or damaged") from None
     except ValueError as error:
         raise CheckpointError(f"{MANIFEST} is not JSON: {error}") from None
@@ -254,7 +253,7 @@ def _read(place: Place, name: str, manifest: dict[str, Any], momenta: bool) -> R
     return Restored(place.location(name), manifest, layout, thetas, kept, state)
 
 
-def _verified(place: Place, name: str, file: str, manifest: dict[str, Any], read: Callable[[ByteSource], T]) -> T:
+def _verified[T](place: Place, name: str, file: str, manifest: dict[str, Any], read: Callable[[ByteSource], T]) -> T:
     """Return the result of `read`, after verifying the file's size and digest."""
     _check_size(place, name, file, manifest)
     try:

@@ -6,7 +6,6 @@ import io
 import os
 import sys
 
-from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import fill_standard_descriptors, leaf
 from anabranch.cli import (
     access,
@@ -18,7 +17,6 @@ from anabranch.cli import (
     operators,
     runs,
     studies,
-    typer_check,
     workers,
 )
 from anabranch.cli.common import app, is_debugging
@@ -42,7 +40,7 @@ def main() -> None:
     """Run the CLI. Errors that the user can fix are printed as one line on standard error."""
     _have_standard_streams()
     try:
-        _run()
+        app()
     except KeyboardInterrupt:
         sys.exit(130)
     except (Exception, BaseExceptionGroup) as error:
@@ -53,16 +51,6 @@ def main() -> None:
         from anabranch.queue.client.url import without_passwords
 
         _fail(without_passwords(message))
-
-
-def _run() -> None:
-    typer_check.require_typer(typer_check.READS_FLAGS)
-    try:
-        app()
-    except TypeError as error:
-        if "make_metavar" in str(error):
-            typer_check.require_typer(typer_check.SHOWS_USAGE)
-        raise
 
 
 def _have_standard_streams() -> None:

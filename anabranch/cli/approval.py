@@ -132,6 +132,7 @@ class Approval:
             RunDirectory(user_state.folder("approvals")).write(record, json.dumps(digests))
 
     def _ask(self) -> bool:
+        """Ask in the terminal, and return the answer. Raises `UsageError` if saved options remain unapproved."""
         problem = self._options_problem
         if not problem:
             return _has_terminal() and typer.confirm(

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from anabranch._util import compat
+from anabranch._version import VERSION
 from anabranch.cli.approval import Approval
 from anabranch.cli.common import app
 from anabranch.cli.fleet import hide_outages
@@ -16,8 +17,6 @@ from anabranch.errors import UsageError
 if TYPE_CHECKING:
     from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
     from anabranch.launch.ssh.requests import AttachRequest
-
-_FORMAT_WITH_REMOVAL = 5
 
 
 @app.command()
@@ -67,8 +66,9 @@ def attach(
         if launch_folder.lock():
             if delete_data:
                 names = removed or record.machines_with_data
-                raise typer.Exit(compat.run(recovery.delete_data(launch_folder, Screen(), names)))
-            raise typer.Exit(compat.run(recovery.attach(launch_folder, Screen(), stops=stop)))
+                raise typer.Exit(asyncio.run(recovery.delete_data(launch_folder, Screen(), names)))
+            raise typer.Exit(asyncio.run(recovery.attach(launch_folder, Screen(), stops=stop)))
+    _check_release(launch_folder, record)
     request = None
     if stop:
         request = requests.AttachRequest(requests.STOP)
@@ -79,25 +79,30 @@ def attach(
         request = requests.AttachRequest(requests.REMOVE_WITH_DATA if delete_data else requests.REMOVE, removed)
     elif delete_data:
         raise UsageError(f"{launch_folder} is running and needs its data: add --remove MACHINE, or wait for its end")
-    raise typer.Exit(_attach_to_running(launch_folder, record, request))
+    raise typer.Exit(_attach_to_running(launch_folder, request))
 
 
-def _attach_to_running(launch_folder: LaunchFolder, record: LaunchRecord, request: AttachRequest | None) -> int:
+def _check_release(launch_folder: LaunchFolder, record: LaunchRecord) -> None:
+    """Refuse a launch that another release is running, because a launcher must match the programs on its machines."""
+    from anabranch.launch.ssh import release
+
+    version = release.version_in(launch_folder.archive)
+    if version != VERSION and record.release != release.digest():
+        needed = f"Anabranch {version}" if version else "another release of Anabranch"
+        raise UsageError(
+            f"{needed} is running the launch in {launch_folder}, and this is {VERSION}: install that release to "
+            "attach to it"
+        )
+
+
+def _attach_to_running(launch_folder: LaunchFolder, request: AttachRequest | None) -> int:
     """Become the launcher, or pass the request to the one that runs. Return the exit status."""
-    from anabranch.launch.ssh import controller, release, requests
+    from anabranch.launch.ssh import controller, requests
     from anabranch.launch.ssh.display.screen import Screen
 
-    if request is not None and request.is_removal and record.format < _FORMAT_WITH_REMOVAL:
-        raise UsageError(
-            f"an earlier release has started {launch_folder}, and has no --remove. `anabranch drain NAME` ends a "
-            "worker, but the host's machine must stay"
-        )
-    if record.release != release.digest() and launch_folder.archive.exists():
-        options = [] if request is None else request.as_options()
-        release.hand_over(launch_folder.archive, record.release, ["attach", launch_folder.path.name, *options])
     if launch_folder.lock():
         hide_outages()
-        status = compat.run(controller.run(launch_folder, Screen(), attaches=True, request=request))
+        status = asyncio.run(controller.run(launch_folder, Screen(), attaches=True, request=request))
         if status == 0 and request is not None and request.is_removal and launch_folder.record().state == "finished":
             return _remove_after_end(launch_folder, request)
         return status
@@ -133,7 +138,7 @@ def _remove_after_end(launch_folder: LaunchFolder, request: AttachRequest) -> in
         raise UsageError(f"{listed} still has files that are not here: `anabranch attach` fetches them")
     status = 0
     if request.action == requests.REMOVE_WITH_DATA:
-        status = compat.run(recovery.delete_data(launch_folder, Screen(), request.machines))
+        status = asyncio.run(recovery.delete_data(launch_folder, Screen(), request.machines))
     if not status:
         typer.echo(f"the job is over, and the files of {listed} are here. It may be switched off now")
     return status

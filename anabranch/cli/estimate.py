@@ -5,6 +5,7 @@ Such a machine lacks the launcher's packages, so each form imports its own modul
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import shutil
@@ -14,7 +15,6 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.cli import logs
 from anabranch.cli.common import is_debugging
@@ -52,7 +52,7 @@ def on_machines(launch_folder: LaunchFolder, screen: Screen) -> int:
     from anabranch.launch.ssh.ending import EXIT_INTERRUPTED
 
     with opened(launch_folder, screen) as launch:
-        machines = compat.run(MachineSurvey(launch).run())
+        machines = asyncio.run(MachineSurvey(launch).run())
     if not machines:
         return EXIT_INTERRUPTED
     typer.echo(f"\n{report.for_machines(machines, launch.project.sent_bytes)}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from anabranch._util import compat, system
+from anabranch._util import system
 from anabranch._util.loops import run_async
 from anabranch.cli import estimate, script_python, start_up, windows_limits
 from anabranch.cli.approval import Approval
@@ -214,7 +215,7 @@ def launch(
         if where:
             record.url = _checked_url(where, wait_s, several=len(record.machines) > 1 or record.per_gpu)
         hide_outages()
-        compat.run(recovery.before_next_launch(Path.cwd(), screen))
+        asyncio.run(recovery.before_next_launch(Path.cwd(), screen))
     machines = list(record.machines.values())
     has_own_data = bool(for_each_worker["--own-data"])
     inputs = proposal.propose(
@@ -240,7 +241,7 @@ def launch(
     )
     if record.is_estimate:
         return estimate.on_machines(launch_folder, screen)
-    return compat.run(controller.run(launch_folder, screen))
+    return asyncio.run(controller.run(launch_folder, screen))
 
 
 def _launch_on_this_pc(where: str, command: list[str], options: list[str], wait_s: float) -> int:

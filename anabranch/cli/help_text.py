@@ -6,14 +6,14 @@ from typing import Any
 
 from typer.core import TyperCommand
 
-#: The top-level commands by purpose. Aliases are not listed.
+#: The top-level commands by purpose.
 COMMANDS = {
     "Train your script on several machines": "launch attach status gpu-check demo",
     "Host a run yourself": "up url synchronizer merger",
     "Join a run": "worker evaluator",
     "Inspect": "workers events runs doctor report",
     "Control": "pause resume checkpoint stop set drain drop admit restore remove",
-    "Access and data": "invite invitations revoke acl share preview scrub",
+    "Access and data": "invite invitations revoke acl share preview",
     "Use the model": "jobs checkpoints sample export",
     "Study": "simulate chaos replay calibrate hours",
 }

@@ -314,6 +314,7 @@ def _names_a_run(word: str) -> bool:
 
 
 def _check(worker: _WorkerOptions) -> None:
+    """Refuse invalid values and contradicting options."""
     if not 0 < worker.duty <= 1:
         raise UsageError(f"--duty {worker.duty}: expected a fraction above 0 and at most 1")
     if worker.loss not in ("", "mean", "sum"):

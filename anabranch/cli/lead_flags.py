@@ -1,4 +1,4 @@
-"""Options shared by the commands that run a synchronizer (`up`, `orchestrator`)."""
+"""Options shared by the commands that run a synchronizer (`up`, `synchronizer`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 
 DRAIN_S = 10.0
 #: The defaults of `up`, which tell an omitted flag from one that was given.
-OMITTED = dict.fromkeys(("page_host", "payloads", "drain_s", "journal_mb", "tape_mb", "archive_mb"))
+OMITTED = dict.fromkeys(("page_host", "payloads", "drain_s", "journal_mb", "event_log_mb", "archive_mb"))
 
 PagePort = Annotated[int, typer.Option(help="Port of the status page. 0 picks a free port.", min=0, max=65535)]
 
@@ -59,12 +59,14 @@ class LeadFlags:
         int | None,
         typer.Option(help="Size limit of the decision journal in --dir (initially 128). 0 disables it.", min=0),
     ] = LeadOptions.journal_mb
-    tape_mb: Annotated[
+    event_log_mb: Annotated[
         int | None,
         typer.Option(
-            help="Size limit of the event log, tape.jsonl and rotated files (initially 256). 0: unlimited.", min=0
+            "--tape-mb",
+            help="Size limit of the event log, tape.jsonl and rotated files (initially 256). 0: unlimited.",
+            min=0,
         ),
-    ] = LeadOptions.tape_mb
+    ] = LeadOptions.event_log_mb
     archive_mb: Annotated[
         int | None,
         typer.Option(help="Size limit of the merge archive in --dir, for `replay merges`. 0 disables it.", min=0),
@@ -116,7 +118,7 @@ class LeadFlags:
             payloads=payloads,
             drain_s=before.number("drain-s", self.drain_s, DRAIN_S),
             journal_mb=before.number("journal-mb", self.journal_mb, LeadOptions.journal_mb),
-            tape_mb=before.number("tape-mb", self.tape_mb, LeadOptions.tape_mb),
+            event_log_mb=before.number("tape-mb", self.event_log_mb, LeadOptions.event_log_mb),
             archive_mb=before.number("archive-mb", self.archive_mb, LeadOptions.archive_mb),
             alert_url=next(iter(alert_urls), None),
             sinks=before.several("sink", self.sinks),

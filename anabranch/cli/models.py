@@ -15,7 +15,6 @@ import typer
 
 from anabranch._util import values
 from anabranch._util.loops import run_async
-from anabranch._util.values import count_text
 from anabranch.cli import common
 from anabranch.cli.script_python import continue_with_torch
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
@@ -99,27 +98,6 @@ def jobs(
     else:
         raise UsageError(f"{without_passwords(directory)}: not a run directory; `jobs` runs on the host's machine")
     typer.echo(json.dumps(listed) if as_json else "\n".join(job_lines(listed)))
-
-
-@common.app.command()
-def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metavar="DIR")]) -> None:
-    """Remove the private values that workers of releases up to 0.8 have left in a run directory.
-
-    Stop `up` first. The models and jobs stay, but the journals of `replay decisions` are deleted.
-    """
-    from anabranch.host.run_setup.definition import run_in
-    from anabranch.host.scheduler.scrub import scrub as remove
-
-    found = common.folder_of(str(directory))
-    if found is None or (run := run_in(found)) is None:
-        raise UsageError(
-            f"{without_passwords(str(directory))}: not a run directory; `scrub` runs on the host's machine"
-        )
-    count = run_async(remove(found, run))
-    typer.echo(
-        f"scrubbed {found}, with {count_text(count, 'checkpoint')}. Copies and saved logs are unchanged, and "
-        "a token that was in them must be replaced"
-    )
 
 
 def _is_run_url(where: str) -> bool:

@@ -142,7 +142,7 @@ def runs(url: common.UrlOrLaunch = "", as_json: common.AsJson = False) -> None:
     elif found:
         plain_console().print(runs_table(found))
     else:
-        typer.echo("no run on this server; start one with: anabranch orchestrator URL")
+        typer.echo("no run on this server; start one with: anabranch synchronizer URL")
 
 
 @common.app.command()
@@ -271,7 +271,7 @@ def restore(
 ) -> None:
     """Restore a run on its server from a checkpoint.
 
-    Afterwards, continue the run with `orchestrator` or `up`.
+    Afterwards, continue the run with `synchronizer` or `up`.
     """
     from anabranch.host.run_setup.remembered import Remembered
     from anabranch.host.run_setup.run_directory import has_begun

@@ -383,15 +383,14 @@ def url_(
     else:
         script = None
     if script is None and not bare:
-        with suppress(AnabranchError):  # Without a server, the line is that of earlier releases.
+        with suppress(AnabranchError):  # Without a server, the line is the one for a task.
             script = not run_async(has_task(RunUrl.parse(url)))
     typer.echo(url if bare else common.join_line(url, script=bool(script)))
 
 
-@common.app.command("synchronizer")
-@common.app.command(hidden=True)
+@common.app.command()
 @leads(page_port=8765)
-def orchestrator(
+def synchronizer(
     flags: LeadFlags,
     url: common.Url = "",
     spec: common.SpecPath = None,
@@ -402,7 +401,7 @@ def orchestrator(
     page: Annotated[bool, typer.Option(help="Serve the status page.")] = True,
     print_config: PrintConfig = False,
 ) -> None:
-    """Run the synchronizer on your own Redis or Valkey server. Alias: `orchestrator`."""
+    """Run the synchronizer on your own Redis or Valkey server."""
     if url or not print_config:
         where = common.run_url(url)
     else:

@@ -18,7 +18,6 @@ from anabranch.cli.fleet import EXCLUSIVE, MachineOptions
 from anabranch.errors import UsageError
 
 OWN_FILE = "anabranch.toml"
-_IN_PYPROJECT = ("tool", "anabranch")
 _EXPECTED = {list: "a list of strings", str: "a string", bool: "true or false"}
 #: These choose no machine, command, secret or file. Every other option needs an approval, so a new one does too.
 _HARMLESS = {"per_gpu", "per_machine", "extra", "dependency_group", "this_folder_only", "fresh", "detach"}
@@ -34,8 +33,8 @@ def with_saved_options(
     found = _find(folder, start)
     if found is None:
         return given
-    file, prefix, table = found
-    saved = {_name(file, prefix, key): _value(file, prefix, key, value) for key, value in table.items()}
+    file, table = found
+    saved = {_name(file, key): _value(file, key, value) for key, value in table.items()}
     overruled = _overruled(typed, saved.get("host_on", ""), has_run=has_run)
     taken = {name: value for name, value in saved.items() if value and name not in overruled}
     if given.per_gpu and not given.on:
@@ -133,22 +132,22 @@ def _is_in_pyproject(folder: Path) -> bool:
     return pyproject.is_file() and b"tool.anabranch" in pyproject.read_bytes().replace(b"\0", b"")
 
 
-def _find(folder: Path, start: Path) -> tuple[TomlFile, tuple[str, ...], dict[str, Any]] | None:
-    """Return the file, the keys that lead to the table, and that table."""
-    found: list[tuple[TomlFile, tuple[str, ...], Any]] = []
+def _find(folder: Path, start: Path) -> tuple[TomlFile, dict[str, Any]] | None:
+    """Return the folder's file with saved options, and their table in it."""
+    found: list[tuple[TomlFile, Any]] = []
     if (folder / OWN_FILE).is_file():
         file = _read(folder / OWN_FILE, start)
-        found.append((file, (), file.data))
+        found.append((file, file.data))
     if _is_in_pyproject(folder):
         file = _read(folder / "pyproject.toml", start)
         if "anabranch" in file.data.get("tool", {}):
-            found.append((file, _IN_PYPROJECT, file.data["tool"]["anabranch"]))
+            found.append((file, file.data["tool"]["anabranch"]))
     if len(found) > 1:
         raise UsageError(
             f"both {OWN_FILE} and [tool.anabranch] in pyproject.toml have options: keep them in one place"
         )
-    if found and not isinstance(found[0][2], dict):
-        raise UsageError(f"{found[0][0].place(_IN_PYPROJECT)}: expected a table, [tool.anabranch]")
+    if found and not isinstance(found[0][1], dict):
+        raise UsageError(f"{found[0][0].name}: expected a table, [tool.anabranch]")
     if not found:
         return None
     return found[0]
@@ -158,12 +157,11 @@ def _read(path: Path, start: Path) -> TomlFile:
     return dataclasses.replace(TomlFile.read(path, "the file"), name=os.path.relpath(path, start))
 
 
-def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:
+def _name(file: TomlFile, key: str) -> str:
+    """Return the field of `MachineOptions` that a saved key sets. Raises `UsageError` if there is none."""
     name = key.replace("-", "_")
     if name == "trust":
-        raise UsageError(
-            f"{file.place([*prefix, key])}: a file cannot approve itself. Delete trust, and pass --trust"
-        )
+        raise UsageError(f"{file.name}: a file cannot approve itself. Delete trust, and pass --trust")
     if name not in vars(MachineOptions()):
         known = [_key(item) for item in vars(MachineOptions())]
         close = difflib.get_close_matches(key, known, 1)
@@ -172,16 +170,14 @@ def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:
         else:
             remedy = f"the options are {', '.join(known)}"
         shown = approval.visible(key).strip('"')
-        raise UsageError(f"{file.place([*prefix, key])}: {shown} is not an option for several machines; {remedy}")
+        raise UsageError(f"{file.name}: {shown} is not an option for several machines; {remedy}")
     return name
 
 
-def _value(file: TomlFile, prefix: tuple[str, ...], key: str, value: object) -> Any:
+def _value(file: TomlFile, key: str, value: object) -> Any:
     kind = type(getattr(MachineOptions(), key.replace("-", "_")))
     if kind is list and isinstance(value, str):
         value = [value]
     if type(value) is not kind or (isinstance(value, list) and not all(isinstance(item, str) for item in value)):
-        raise UsageError(
-            f"{file.place([*prefix, key])}: {key} is a {type(value).__name__}; expected {_EXPECTED[kind]}"
-        )
+        raise UsageError(f"{file.name}: {key} is a {type(value).__name__}; expected {_EXPECTED[kind]}")
     return value

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -149,9 +149,8 @@ def hours(
     typer.echo(f"{len(rows)} rows written to {out}")
 
 
-@app.command("events")
-@app.command(hidden=True)
-def tape(
+@app.command()
+def events(
     where: UrlOrLaunch = "",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new events until Ctrl-C.")] = False,
     every: Annotated[bool, typer.Option("--all", help="Include the routine events of every round.")] = False,
@@ -160,12 +159,12 @@ def tape(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Print the run's event log. Alias: `tape`.
+    """Print the run's event log.
 
     The server has the recent events. A run directory has a longer history.
     """
-    from anabranch.admin.operate import tape as read_tape
-    from anabranch.orchestrator.reporting.tape import ROUTINE, events_in, parts
+    from anabranch.admin.operate import event_log as read_event_log
+    from anabranch.orchestrator.reporting.event_log import ROUTINE, events_in, parts
     from anabranch.terminal.spreadsheets import write_events
 
     def show(event: dict[str, Any]) -> None:
@@ -176,14 +175,14 @@ def tape(
             typer.echo(f"{at}  {event['kind']:<14} {event['reason']}")
 
     async def read(take: Callable[[dict[str, Any]], object]) -> None:
-        async for event in read_tape(running_url(where), follow=follow):
+        async for event in read_event_log(running_url(where), follow=follow):
             take(event)
 
     folder = folder_of(where)
     if out is not None and follow:
         raise UsageError("--out and --follow cannot be combined; use --follow --json > FILE")
-    events: list[dict[str, Any]] = []
-    take = show if out is None else events.append
+    collected: list[dict[str, Any]] = []
+    take = show if out is None else collected.append
     if folder is not None and parts(folder) and not follow:
         for event in events_in(folder):
             take(event)
@@ -193,8 +192,8 @@ def tape(
         except KeyboardInterrupt:
             raise typer.Exit from None
     if out is not None:
-        write_events(out, events)
-        typer.echo(f"{len(events):,} events written to {out}")
+        write_events(out, collected)
+        typer.echo(f"{len(collected):,} events written to {out}")
 
 
 @app.command()
@@ -216,22 +215,31 @@ def report(
 replay = Commands(help="Replay a recorded run.", no_args_is_help=True)
 app.add_typer(replay, name="replay")
 
+Lists = Annotated[
+    bool, typer.Option("--list", help="Only print what was recorded, as JSON lines. This works for every release.")
+]
+
 
 @replay.command()
 def decisions(
-    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")], as_json: AsJson = False
+    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")],
+    lists: Lists = False,
+    as_json: AsJson = False,
 ) -> None:
-    """Replay the journal and verify every decision."""
+    """Replay the journal and verify every decision. This needs the release that wrote it."""
     from anabranch._util.recordings import segments
     from anabranch.orchestrator.replay.decisions import Replayed, replay_decisions
-    from anabranch.orchestrator.replay.journal import FOLDER
+    from anabranch.orchestrator.replay.journal import FOLDER, recorded
 
     def progress(path: Path, done: Replayed) -> None:
         if not as_json:
             typer.echo(f"{path.name}: {done.events:,} events, {done.decisions:,} decisions so far")
 
-    done = replay_decisions(segments(run / FOLDER), progress)
-    _print_comparison(done, as_json=as_json)
+    paths = segments(run / FOLDER)
+    if lists and paths:  # Without any, the replay says what is missing.
+        _print_recorded(entry for path in paths for entry in recorded(path))
+    else:
+        _print_comparison(replay_decisions(paths, progress), as_json=as_json)
 
 
 @replay.command()
@@ -256,9 +264,11 @@ def what_if(
 @replay.command()
 def train(
     run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")],
-    diaries: Annotated[
+    traces: Annotated[
         Path | None,
-        typer.Option(help="Training traces from `worker --diary`. Default: RUN/diaries.", metavar="FOLDER"),
+        typer.Option(
+            "--diaries", help="Training traces from `worker --diary`. Default: RUN/diaries.", metavar="FOLDER"
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -274,24 +284,33 @@ def train(
     merged = replay_merges(run, index=index)
     if merged.difference is not None:
         raise UsageError(f"the run's merges could not be reproduced: {merged.difference}")
-    folder = diaries or run / "diaries"
+    folder = traces or run / "diaries"
     done = retrain(folder, index.worker_weights, index.sent, progress, copies_buffers=index.copies_buffers)
     _print_comparison(done, as_json=as_json)
 
 
 @replay.command()
 def merges(
-    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")], as_json: AsJson = False
+    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")],
+    lists: Lists = False,
+    as_json: AsJson = False,
 ) -> None:
-    """Recompute the merges kept by --archive-mb and verify them bit for bit."""
-    from anabranch.orchestrator.replay.archive import Remerged, replay_merges
+    """Recompute the merges kept by --archive-mb bit for bit. This needs the release that wrote them."""
+    from anabranch.orchestrator.replay.archive import Remerged, recorded, replay_merges
 
     def progress(path: Path, done: Remerged) -> None:
         if not as_json:
             typer.echo(f"{path.name}: {done.merges:,} merges so far")
 
-    done = replay_merges(run, progress)
-    _print_comparison(done, as_json=as_json)
+    if lists:
+        _print_recorded(recorded(run))
+    else:
+        _print_comparison(replay_merges(run, progress), as_json=as_json)
+
+
+def _print_recorded(entries: Iterable[dict[str, Any]]) -> None:
+    for entry in entries:
+        typer.echo(json.dumps(entry, default=bytes.hex))
 
 
 def _print_comparison(done: ReplayResult, *, as_json: bool) -> None:

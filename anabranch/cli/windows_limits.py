@@ -4,7 +4,7 @@ from anabranch._util import system
 from anabranch.errors import UsageError
 
 #: These start a host or a part of one. There is no Redis server for Windows that could come with Anabranch.
-_HOSTING = ("up", "demo", "chaos", "orchestrator", "merger")
+_HOSTING = ("up", "demo", "chaos", "synchronizer", "merger")
 _JOINING = (
     'To train on this PC, start `anabranch up` there, and type `anabranch launch --per-gpu "URL" -- python train.py` '
     "here, with the URL that it prints (docs/guides/windows.md)"

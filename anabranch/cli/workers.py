@@ -99,10 +99,11 @@ Duty = Annotated[float, typer.Option(help="Fraction of the time spent training."
 TrainedTask = Annotated[
     str | None,
     typer.Option(
-        "--task", help="Override the run's task: gpt, hf, synthetic or package.module:Class.",
+        "--task",
+        help="Override the run's task: gpt, hf, synthetic or package.module:Class.",
         rich_help_panel=TRAINED,
     ),
-]  # fmt: skip
+]
 Items = Annotated[str | None, typer.Option(help="Items per step, or auto for the fastest size that fits in memory.")]
 OffloadBase = Annotated[
     bool,
@@ -134,20 +135,24 @@ MaxDownload = Annotated[str | None, typer.Option(help="Download limit for payloa
 Spot = Annotated[
     str | None,
     typer.Option(
-        help="Leave gracefully on a preemption notice from aws, azure or gcp.", metavar="CLOUD",
+        help="Leave gracefully on a preemption notice from aws, azure or gcp.",
+        metavar="CLOUD",
         rich_help_panel=MACHINE,
     ),
-]  # fmt: skip
+]
 OnNotice = Annotated[
     str | None,
     typer.Option(
         help="Command to run while the worker leaves. ANABRANCH_NOTICE holds the reason.",
-        metavar="COMMAND", rich_help_panel=MACHINE,
+        metavar="COMMAND",
+        rich_help_panel=MACHINE,
     ),
-]  # fmt: skip
-Diary = Annotated[
+]
+TraceFolder = Annotated[
     Path | None,
-    typer.Option(help="Record a training trace here, for `replay train`.", metavar="FOLDER", rich_help_panel=WATCHED),
+    typer.Option(
+        "--diary", help="Record a training trace here, for `replay train`.", metavar="FOLDER", rich_help_panel=WATCHED
+    ),
 ]
 MetricsPort = Annotated[
     int | None, typer.Option(help="Port for Prometheus metrics.", min=1, max=65535, rich_help_panel=WATCHED)
@@ -183,7 +188,7 @@ def worker(
     drain_s: DrainS = 10.0,
     spot: Spot = None,
     on_notice: OnNotice = None,
-    diary: Diary = None,
+    trace: TraceFolder = None,
     serving: Serving = None,
     serving_metrics: ServingMetrics = "vllm",
     slo_s: SloS = 1.0,
@@ -199,14 +204,32 @@ def worker(
 
     source = _source(serving, pressure_file, serving_metrics, slo_s, yields)
     local = task_options(
-        model, data, lora, column, dtype=dtype, load_in_4bit=load_in_4bit,
-        gradient_checkpointing=gradient_checkpointing, micro_batch_tokens=micro_batch_tokens,
-    )  # fmt: skip
+        model,
+        data,
+        lora,
+        column,
+        dtype=dtype,
+        load_in_4bit=load_in_4bit,
+        gradient_checkpointing=gradient_checkpointing,
+        micro_batch_tokens=micro_batch_tokens,
+    )
     options = MemberOptions(
-        name, label, device, threads, duty, task=task, batch=batch, offload_base=offload_base, own_data=own_data,
-        warm_start=warm_start, task_options=local, diary=diary, serving=source,
-        metrics_host=metrics_host, metrics_port=metrics_port,
-    )  # fmt: skip
+        name,
+        label,
+        device,
+        threads,
+        duty,
+        task=task,
+        batch=batch,
+        offload_base=offload_base,
+        own_data=own_data,
+        warm_start=warm_start,
+        task_options=local,
+        trace=trace,
+        serving=source,
+        metrics_host=metrics_host,
+        metrics_port=metrics_port,
+    )
     where = run_url(url).limited(max_upload, max_download)
     ending = _ending(drain_s, on_notice)
     if spot is not None:
@@ -246,9 +269,17 @@ def evaluator(
         raise UsageError("--device all is for workers; an evaluator uses one device, such as auto or cuda:1")
     local = task_options(model, data, lora, column, dtype=dtype, load_in_4bit=load_in_4bit)
     options = MemberOptions(
-        name, label, device, threads, every_s=every_s, task=task, prompt=prompt, samples=samples,
-        temperature=temperature, task_options=local,
-    )  # fmt: skip
+        name,
+        label,
+        device,
+        threads,
+        every_s=every_s,
+        task=task,
+        prompt=prompt,
+        samples=samples,
+        temperature=temperature,
+        task_options=local,
+    )
     run_evaluator(run_url(url), options, _ending(drain_s))
 
 

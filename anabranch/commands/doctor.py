@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import secrets
 import shutil
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redis.exceptions import RedisError
 from redis.utils import str_if_bytes
 
-from anabranch._util import compat, values
+from anabranch._util import values
 from anabranch._util.values import count_text, duration_text, rate_text, size_text
 from anabranch.admin.operate import operator, status
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
@@ -88,6 +89,7 @@ async def examine(
         base: BaseCodec = layout.base if layout else "bf16"
         fleet = workers or max(1, int(shown.get("live", 1)))
         step_s = (shown.get("averages") or {}).get("step_s")
+        is_lockstep = bool((shown.get("job") or {}).get("lockstep"))
         if size is None:
             yield Check("memory", None, "memory use depends on the model size", "pass --parameters 1e9")
         else:
@@ -97,10 +99,11 @@ async def examine(
                 extra_slots = spread_slots(url.run, primaries_of(redis))
             nodes = 1 + len(extra_slots)
             tightest = await _tightest(redis) if extra_slots else info
-            yield _memory(tightest, spec, size, fleet, step_s, nodes, base=base)
-            needed = memory_needed(spec, size, fleet, step_s, base=base)
+            yield _memory(tightest, spec, size, fleet, step_s, nodes, base=base, is_lockstep=is_lockstep)
+            needed = memory_needed(spec, size, fleet, step_s, base=base, is_lockstep=is_lockstep)
             yield _replica(info, await _may_be_behind(redis), needed // nodes)
-            yield _merging(spec, size, fleet, int(info.get("total_system_memory", 0)) if embedded else 0, base=base)
+            machine = int(info.get("total_system_memory", 0)) if embedded else 0
+            yield _merging(spec, size, fleet, machine, base=base, is_lockstep=is_lockstep)
             if embedded or (record is not None and record.payloads):
                 senders = 0
             else:
@@ -187,14 +190,16 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
     names = ("cluster-require-full-coverage", "min-replicas-to-write")
     try:
         found: Any = await redis.config_get(*names)
-    except (CommandRefused, RedisError):
+    except CommandRefused, RedisError:
         found = {}
     config = {str_if_bytes(name): str_if_bytes(value) for name, value in found.items()}
     if set(names) - set(config):
         return Check(
-            "cluster", None, "the failover settings cannot be read (CONFIG is not permitted)",
+            "cluster",
+            None,
+            "the failover settings cannot be read (CONFIG is not permitted)",
             f"{names[0]} has to be no, and {names[1]} 0",
-        )  # fmt: skip
+        )
     wrong = []
     remedies = []
     if config[names[0]] != "no":
@@ -211,6 +216,7 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
 
 
 async def _access(redis: Redis, url: RunUrl) -> Check:
+    """Report the privileges that this URL grants."""
     invitation = url.invitation
     if invitation is not None:
         return Check("access", True, f"this URL only allows joining as {invitation.name}, {invitation.ends}")
@@ -305,7 +311,7 @@ async def _tightest(redis: Redis) -> dict[str, Any]:
     async with whole_cluster(redis, primaries=True) as nodes:
         for node in nodes:
             with suppress(AnabranchError, RedisError, OSError):  # unreachable nodes are reported elsewhere
-                async with compat.timeout(NODE_S):
+                async with asyncio.timeout(NODE_S):
                     found.append(dict(await node.info("memory")))
     return min(found, key=_room, default={})
 
@@ -323,8 +329,10 @@ def _memory(
     nodes: int = 1,
     *,
     base: BaseCodec = "bf16",
+    is_lockstep: bool = False,
 ) -> Check:
-    needed = memory_needed(spec, size, workers, step_s, base=base)
+    """Check the memory of the smallest of the `nodes` that share the payloads."""
+    needed = memory_needed(spec, size, workers, step_s, base=base, is_lockstep=is_lockstep)
     limit = int(info.get("maxmemory", 0))
     message = f"{size:,} parameters and {count_text(workers, 'worker')} need up to {size_text(needed)}"
     if spec.workers.codec in COARSE:
@@ -346,16 +354,18 @@ def _memory(
         return Check("memory", fits, message + room, "" if fits else smaller)
     fits = needed <= HEADROOM * limit
     return Check(
-        "memory", fits, f"{message}; maxmemory is {size_text(limit)}",
+        "memory",
+        fits,
+        f"{message}; maxmemory is {size_text(limit)}",
         "" if fits else f"set maxmemory to {size_text(needed / HEADROOM)} or more, or {smaller}",
-    )  # fmt: skip
+    )
 
 
 async def _may_be_behind(redis: Redis) -> int | None:
     """Return the replica lag in bytes at which the server disconnects it: 0 if unlimited, None if unknown."""
     try:
         found: Any = await redis.config_get("client-output-buffer-limit", "repl-backlog-size")
-    except (CommandRefused, RedisError):
+    except CommandRefused, RedisError:
         return None
     config = {str_if_bytes(k): str_if_bytes(v).replace("slave", "replica").split() for k, v in found.items()}
     words = config.get("client-output-buffer-limit", [])
@@ -382,26 +392,31 @@ def _replica(info: dict[str, Any], allowed: int | None, needed: int) -> Check:
     setting = f'client-output-buffer-limit "replica {-(-behind // 2**20)}mb 0 0"'
     if allowed is None:
         return Check(
-            "replica", None, f"{has}; the replica buffer limit cannot be read (CONFIG is not permitted)",
+            "replica",
+            None,
+            f"{has}; the replica buffer limit cannot be read (CONFIG is not permitted)",
             f"where the provider lets you, set {setting}; sync_full in INFO must not keep growing",
-        )  # fmt: skip
+        )
     if allowed == 0 or allowed >= behind:
         return Check("replica", True, f"{has}; one may be {size_text(allowed) if allowed else 'any amount'} behind")
     return Check(
-        "replica", False if attached else None,
+        "replica",
+        False if attached else None,
         f"{has}; one that is {size_text(allowed)} behind needs a full resync, and payloads come in bursts",
         f"CONFIG SET {setting} repl-backlog-size 256mb, and in its configuration",
-    )  # fmt: skip
+    )
 
 
-def _merging(spec: RunSpec, size: int, workers: int, machine: int = 0, *, base: BaseCodec = "bf16") -> Check:
+def _merging(
+    spec: RunSpec, size: int, workers: int, machine: int = 0, *, base: BaseCodec = "bf16", is_lockstep: bool = False
+) -> Check:
     """`machine` is the memory that the synchronizer shares with the servers, or 0 if it runs elsewhere."""
     alone, each = (merging_needed(spec, size, workers, count, base=base) for count in (1, MERGERS))
     shared = f"or each of {MERGERS} others (`anabranch merger`) {size_text(each)}"
     message = f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}"
     if not machine:
         return Check("merging", None, message)
-    total = alone + memory_needed(spec, size, workers, base=base) + PROCESS_BYTES
+    total = alone + memory_needed(spec, size, workers, base=base, is_lockstep=is_lockstep) + PROCESS_BYTES
     message += f"; with the servers, `up` needs {size_text(total)} of this machine's {size_text(machine)}"
     fits = total < HEADROOM * machine
     return Check("merging", fits, message, "" if fits else "use a larger machine, or mergers on other machines")

@@ -19,7 +19,7 @@ from anabranch.host.run_setup.run_directory import has_begun
 from anabranch.host.up import at_rest
 from anabranch.orchestrator.core.timelines import number_of
 from anabranch.orchestrator.model.version import Version
-from anabranch.orchestrator.reporting.tape import FILE_NAME
+from anabranch.orchestrator.reporting.event_log import FILE_NAME
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunCopy
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
@@ -108,7 +108,7 @@ def _saved(directory: str) -> Progress:
             (number_of(checkpoint.name.partition("-")[2]), checkpoint.tokens)
             for checkpoint in list_checkpoints(directory)
         )
-    except (CheckpointError, ValueError):
+    except CheckpointError, ValueError:
         return -1, 0
 
 

@@ -102,13 +102,15 @@ def heterogeneous(result: Result) -> Shown:
         ["rounds wait for", "pace", "goodput", "tokens merged"],
         [
             [
-                cell["way"], f"{cell['pace']:.0f} ({cell['pace_published']})", f"{cell['goodput']:.0f}",
+                cell["way"],
+                f"{cell['pace']:.0f} ({cell['pace_published']})",
+                f"{cell['goodput']:.0f}",
                 f"{cell['merged_share']:.0f}",
             ]
             for cell in result["cells"]
         ],
         ["pace: round rate relative to the fastest learner alone"],
-    )  # fmt: skip
+    )
 
 
 def scavenging(result: Result) -> Shown:
@@ -137,11 +139,14 @@ def chips(fleet: Fleet, seed: int) -> tuple[Result, Shown]:
     learners = result["learners"]
     rows = [
         [
-            row["way"], str(row["learners"]), f"{row['goodput']:.1f}", f"{row['uptime']:.1f}",
+            row["way"],
+            str(row["learners"]),
+            f"{row['goodput']:.1f}",
+            f"{row['uptime']:.1f}",
             f"{brief(row['gbit_s'], 3)}{'' if row['link_is_enough'] else ' (too much)'}",
         ]
         for row in result["rows"]
-    ]  # fmt: skip
+    ]
     return result, Shown(
         f"{fleet.chips:,} chips, a failure of one every {brief(fleet.mtbf_hours / fleet.chips, 3)} hours; in %",
         ["training", "learners", "goodput", "uptime", f"Gbit/s for {UNFELT:.0%} utilization"],
@@ -151,6 +156,7 @@ def chips(fleet: Fleet, seed: int) -> tuple[Result, Shown]:
 
 
 def link_gbit(link: str) -> float:
+    """Parse `--link` into Gbit/s."""
     rate = bytes_per_s(link)
     if not rate:
         raise UsageError(f"--link {link!r}: a rate is a number above 0 and kbit, Mbit or Gbit, as in 10Gbit")
@@ -177,11 +183,14 @@ def day(path: Path, spec: RunSpec, seed: int) -> tuple[Result, Shown]:
         notes.append(f"{result['cost_per_billion_tokens']:.2f} for a billion tokens")
     rows = [
         [
-            row["name"], str(row["count"]), f"{row['merged_share']:.0f} %", quantity(row["tokens_per_day"]),
+            row["name"],
+            str(row["count"]),
+            f"{row['merged_share']:.0f} %",
+            quantity(row["tokens_per_day"]),
             f"{row['cost_per_day']:.2f}",
         ]
         for row in result["workers"]
-    ]  # fmt: skip
+    ]
     return result, Shown("a day", ["workers", "count", "of their tokens merged", "tokens", "cost"], rows, notes)
 
 
@@ -249,11 +258,13 @@ def what_if(paths: Sequence[Path], overrides: Sequence[str], seed: int) -> tuple
     result = play_again(recording, changed(recording.state.spec, overrides), seed)
     rows = [
         [
-            row["name"], f"{row['rounds_per_minute']:.0f}", quantity(row["tokens_merged"]),
+            row["name"],
+            f"{row['rounds_per_minute']:.0f}",
+            quantity(row["tokens_merged"]),
             "–" if row["goodput"] is None else f"{row['goodput']:.0f} %",
         ]
         for row in result["rows"]
-    ]  # fmt: skip
+    ]
     return result, Shown(
         f"{result['workers']} workers, {result['seconds']:.0f} s",
         ["", "rounds/min", "tokens merged", "goodput"],

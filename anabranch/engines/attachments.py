@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
-from anabranch._util import compat
 from anabranch.errors import ServerError
 from anabranch.hook.options import launched
 from anabranch.queue.protocol.keys import CORE_FIELD
@@ -85,7 +85,7 @@ class Attachments:
 
         async def connected() -> Any:
             try:
-                async with AsyncExitStack() as stack, compat.timeout(within_s):
+                async with AsyncExitStack() as stack, asyncio.timeout(within_s):
                     connection = RunConnection.to(self._member.url, self._member.name)
                     connection.close_with(stack)
                     return await connection.persist(partial(work, connection), what, bounded=False)

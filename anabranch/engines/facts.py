@@ -3,7 +3,7 @@
 The first value that reaches the run wins (`orchestrator/core/job/facts.py`).
 `disclosure/schema.py` lists the facts, and no other leaves this worker.
 
-A run with schema 5 has no facts, and a stopped one takes no new ones. Each worker then keeps its own values.
+A stopped run takes no new facts. Each worker then keeps its own values.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from anabranch.queue.protocol import messages
 from anabranch.workers.member.client import Client
 from anabranch.workers.session.controls import Controls
 
-SCHEMA = 6  # the first message schema with facts
 POLL_S = 0.002
 ASK_AGAIN_S = 3.0  # An answer is lost in a gap of the broadcast.
 APPEND_TIMEOUT_S = 5.0
@@ -51,8 +50,8 @@ class JobFacts:
 
     @property
     def are_shared(self) -> bool:
-        incarnation = self._client.current
-        return incarnation is not None and incarnation.record.schema >= SCHEMA
+        """Whether this worker has joined the run. One that has found its job finished never does."""
+        return self._client.current is not None
 
     @property
     def has_other_workers(self) -> bool:
@@ -166,7 +165,7 @@ class JobFacts:
 
     def _send(self, make: Callable[..., messages.Message]) -> None:
         incarnation = self._client.current
-        if incarnation is not None and self.are_shared and self._client.stopped is None:
+        if incarnation is not None and self._client.stopped is None:
             message = make(incarnation=incarnation.number)
             self._controls.background.call_soon(partial(incarnation.send_result, message))
 

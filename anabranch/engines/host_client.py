@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from anabranch.engines import time_account
 from anabranch.engines.attachments import outlasting_outages
 from anabranch.engines.brief_parts import BriefParts
 from anabranch.engines.job_times import JobTimes
@@ -19,7 +18,7 @@ from anabranch.engines.optimizer.scaling import Factors, Scaling, exchange_tuned
 from anabranch.engines.optimizer.stride_evidence import StrideEvidence
 from anabranch.engines.spares import SpareNotice, adopt_missed_versions
 from anabranch.engines.step_clock import StepClock
-from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.errors import AnabranchError, ServerError
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import launched
 from anabranch.queue.protocol import messages
@@ -31,9 +30,6 @@ from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.member.versions.final_model import publish_fragments
 from anabranch.workers.session.controls import Controls
 
-SCHEMA = 5  # the first message schema with jobs
-ARRIVALS_SCHEMA = 15  # the first whose workers say how many their launcher has started
-NOISE_SCHEMA = 9  # the first message schema with `Capacity.noise`
 POLL_S = 0.02
 RESULT_TIMEOUT_S = 1800.0  # to wait for the final or the best model, and to download it
 RETRY_S = 1.0
@@ -65,16 +61,9 @@ class HostClient:
     ) -> None:
         incarnation = controls.client.current
         assert incarnation is not None
-        if incarnation.record.schema < SCHEMA:
-            raise UsageError(
-                f"the run uses message schema {incarnation.record.schema}, which has no shared jobs: restart its "
-                "synchronizer with this release while no worker is live"
-            )
         self._controls = controls
-        self._reports_noise = incarnation.record.schema >= NOISE_SCHEMA
         options = launched()
-        self._expected_workers = options.starting if options and incarnation.record.schema >= ARRIVALS_SCHEMA else 0
-        self._reports_times = incarnation.record.schema >= time_account.SCHEMA
+        self._expected_workers = options.starting if options else 0
         self.times = JobTimes(self._job_step, recipe.epoch_steps)
         request = JobRequest(recipe, self._with_times(sizes.capacity), own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, self._wake, request)
@@ -130,7 +119,15 @@ class HostClient:
         self._controls.background.call_soon(partial(client.feed, feed))
         return self.await_admission()
 
+    def keep_local_steps(self, reason: str) -> None:
+        """Ask for those from now on, so that no new or restored host begins lockstep again."""
+        feed = self.chooser.feed
+        assert feed.job is not None
+        recipe = feed.job.recipe.model_copy(update={"lockstep": False, "method_reason": reason})
+        feed.job = replace(feed.job, recipe=recipe)
+
     def ask_again(self, fingerprint: str) -> None:
+        """Ask for admission with another fingerprint, after a refusal."""
         feed = self.chooser.feed
         feed.fingerprint = fingerprint
         feed.take([])
@@ -214,7 +211,7 @@ class HostClient:
             self.chooser.end(self._current, None)
             items_per_s = self.chooser.sizes.items_per_s
             self.times.end_step(items_per_s and self._current.indices.size / items_per_s)
-            self.chooser.sizes.noise = noise_of(self.scalings) if self._reports_noise else 0.0
+            self.chooser.sizes.noise = noise_of(self.scalings)
             capacity = exchange_tuned_rates(self.scalings, self.chooser.status, self.chooser.sizes.capacity)
             capacity = self._with_times(self._with_stride_evidence(capacity))
             capacity = self._with_invariance(capacity)
@@ -232,14 +229,17 @@ class HostClient:
         status = self.chooser.status
         return 0 if status is None else int(self.chooser.done / status.recipe.batch)
 
+    def report_speeds(self, items_per_s: float, alone_per_s: float) -> None:
+        """Report the speeds that a worker has measured in lockstep, as in `Capacity`."""
+        speeds = {"items_per_s": items_per_s, "alone_per_s": alone_per_s, "expected_workers": self._expected_workers}
+        self._vitals.capacity = self._with_times(self.chooser.sizes.capacity.model_copy(update=speeds))
+
     def _with_times(self, capacity: Capacity) -> Capacity:
-        if not self._reports_times:
-            return capacity
         return capacity.model_copy(update={"times": self.times.report()})
 
     def _with_invariance(self, capacity: Capacity) -> Capacity:
-        """A host that reads no times does not ask this of a trainer, and may lack the field."""
-        if self._reports_times and self.invariances and all(one.holds for one in self.invariances):
+        """Report that normalizations keep this worker's SGD stable, if that holds for all of its optimizers."""
+        if self.invariances and all(one.holds for one in self.invariances):
             return capacity.model_copy(update={"scale_invariant": True})
         return capacity
 
@@ -270,7 +270,7 @@ class HostClient:
         incarnation = self._controls.client.current
         return incarnation is not None and not incarnation.has_model
 
-    def _await_model(self) -> None:
+    def await_model(self) -> None:
         """End a head start. Its steps may still be discarded, so no checkpoint or evaluation may depend on them."""
         while self._has_head_start and not self._controls.stopped():
             self._controls.background.check()
@@ -283,7 +283,7 @@ class HostClient:
 
         Returns whether it is.
         """
-        self._await_model()
+        self.await_model()
         if not adopt_missed_versions(self._controls, idle=True):
             return False
         with self.times.waiting():
@@ -291,7 +291,7 @@ class HostClient:
 
     def set_paused(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""
-        self._await_model()
+        self.await_model()
         self.times.set_paused(is_paused=paused)
         self._vitals.evaluating = paused
         self._clock.discard()

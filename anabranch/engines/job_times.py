@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from anabranch._util.system import clocks
 from anabranch.engines.time_account import TimeAccount
 from anabranch.queue.protocol.messages import LoopTimes
 
@@ -20,7 +20,7 @@ class JobTimes:
     """
 
     def __init__(
-        self, position: Callable[[], int], epoch_steps: int, clock: Callable[[], float] = clocks.monotonic
+        self, position: Callable[[], int], epoch_steps: int, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.joining_since: float | None = None
         self._joining_s = 0.0

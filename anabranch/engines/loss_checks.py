@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from anabranch.identity.trials.independence import (
+from anabranch.trials.independence import (
     QUANTILES,
     Examples,
     FailsOnOneExample,

@@ -18,6 +18,7 @@ DOWNLOAD_S = 10.0  # for the versions that the start names
 
 
 def versions(controls: Controls) -> list[int]:
+    """Return the version that this worker holds of each fragment."""
     incarnation = controls.client.current
     if incarnation is None:
         return []

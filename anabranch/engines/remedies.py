@@ -29,6 +29,7 @@ class Suspects:
     shares_folder: bool = False  # A plain loop may be saving at the same time as another worker.
 
     def remedy(self, error: BaseException) -> str:
+        """Return advice for an error of the script that the launch may have caused, or ""."""
         if not isinstance(error, Exception) or isinstance(error, AnabranchError):
             return ""
         if is_out_of_memory(error):
@@ -68,13 +69,8 @@ def _install() -> None:
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         remedy = _latest[0].remedy(error)
-        if not remedy:
-            usual(kind, error, trace)
-        elif sys.version_info >= (3, 11):
+        if remedy:
             error.add_note(remedy)
-            usual(kind, error, trace)
-        else:
-            usual(kind, error, trace)
-            sys.stderr.write(f"{remedy}\n")
+        usual(kind, error, trace)
 
     sys.excepthook = show

@@ -17,9 +17,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
-from anabranch._util.system import clocks
 from anabranch.engines.departure import UNFINISHED
 from anabranch.engines.history import NO_HOST, JobHistory, own_folder
 from anabranch.errors import AnabranchError, CommandRefused, MemberRefused, ServerUnreachable, UsageError
@@ -29,10 +27,10 @@ from anabranch.hook.options import LaunchOptions, launched, member_name, note_st
 from anabranch.identity.disclosure.keys import users_key
 from anabranch.identity.disclosure.outlines import Sealer
 from anabranch.identity.disclosure.report import report
-from anabranch.identity.names import names_in
 from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
-from anabranch.identity.source_code import script_file
+from anabranch.inspection.names import names_in
+from anabranch.inspection.source_code import script_file
 from anabranch.queue.client.connection import connect, plainly
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.server_errors import is_unanswered, out_of_reach
@@ -75,7 +73,7 @@ class JobChoice:
     """
 
     is_forced: bool
-    began_at: float = field(default_factory=clocks.monotonic)
+    began_at: float = field(default_factory=time.monotonic)
     outline: Outline | None = None
     sealer: Sealer | None = None
     has_compared: bool = False
@@ -114,10 +112,10 @@ def join_job(
     try:
         if is_rank_0():
             choice.outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
-            outline_s = clocks.monotonic() - choice.began_at
+            outline_s = time.monotonic() - choice.began_at
             # Such a script must make all steps itself, so a job that has ended or has no workers is of no use to it.
             answer = _ask(url, options.get("name"), choice, again=script.is_unchanged_loop)
-            choice.began_at = clocks.monotonic() - outline_s
+            choice.began_at = time.monotonic() - outline_s
     except AnabranchError as error:  # The other ranks must hear of it.
         answer = error
     answer = answer if ranks is None else ranks.broadcast_object(answer)
@@ -323,7 +321,7 @@ class _HostInquiry:
                 raise _HostMoved("the host has moved")
             problem = "the host does not answer"
             try:
-                async with compat.timeout(REPLY_S):
+                async with asyncio.timeout(REPLY_S):
                     if not self._has_host and await read_notice(redis, Keys(self._url.run)) is None:
                         return None
                     self._has_host = True

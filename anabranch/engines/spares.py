@@ -50,6 +50,7 @@ class SpareNotice:
         self._is_spare = False
 
     def update(self, status: JobStatus | None, incarnation: int) -> None:
+        """Tell the user if the job has more spares than before, or if this worker's role has changed."""
         if status is None or status.stage != "training":
             return
         if not self._spare_count and all(status.gains):

@@ -43,6 +43,12 @@ class Splitting:
     def sizes(self) -> StepSizes:
         return StepSizes(self.least, self.most, self.grain, max(self.micro, self.least))
 
+    @property
+    def even_part(self) -> int:
+        """The smallest part whose multiples leave no piece of a micro-batch below `least`."""
+        sizes = range(self.least, self.micro)
+        return next((size for size in sizes if not size % self.grain and not self.micro % size), self.micro)
+
     def describe(self, recipe: JobRecipe, unit: str, others: int) -> str:
         """Return the start-up message: the job, and how much further machines would help."""
         if unit == "example":
@@ -58,7 +64,9 @@ class Splitting:
             company = f", together with {count_text(others, 'other worker')}"
         useful = recipe.batch // self.least
         why = f" ({self.why})" if self.why else ""
-        if useful > 1:
+        if recipe.lockstep:
+            gain = f"Up to {count_text(recipe.batch // self.even_part, 'worker')} can split each batch{why}"
+        elif useful > 1:
             gain = f"Up to {useful:,} workers can split each batch{why}"
             if why:
                 gain += f", and finish at most {useful:,} times sooner"
@@ -68,7 +76,8 @@ class Splitting:
                 f"Workers cannot split a batch{why}, so two of them usually finish 1.4 times sooner, and four 2 "
                 "times. Very noisy gradients allow more"
             )
-        return f"training a job of {recipe.steps:,} steps {batch}{company}. {gain}"
+        method = f"In this job, {recipe.method_sentence}. " if recipe.method_reason else ""  # Older jobs have none.
+        return f"training a job of {recipe.steps:,} steps {batch}{company}. {method}{gain}"
 
 
 def split_by_groups(groups: Groups, setting: str) -> Splitting:

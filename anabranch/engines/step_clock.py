@@ -6,20 +6,19 @@ clock queues an event at each end of a step instead, and reads the pair once the
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 
-from anabranch._util.system import clocks
-
 MAX_UNREAD_STEPS = 256  # steps by which the host may be ahead of the device before later ones go untimed
 
 
 class _CpuTimingEvent:
     def __init__(self) -> None:
-        self._at = clocks.monotonic()
+        self._at = time.monotonic()
 
     def query(self) -> bool:
         return True
@@ -48,6 +47,7 @@ class StepClock:
         self._began = self._mark() if len(self._unread) < MAX_UNREAD_STEPS else None
 
     def discard(self) -> None:
+        """Leave the current step untimed."""
         self._began = None
 
     def end(self, size: int, excluded_s: float = 0.0) -> bool:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
 from statistics import fmean
 
-from anabranch._util.system import clocks
 from anabranch.queue.protocol.messages import LoopTimes
 
-SCHEMA = 16  # the first message schema that counts the pauses
 RECENT_PAUSES = 4  # So many give the time of an evaluation.
 
 
@@ -20,9 +19,7 @@ class TimeAccount:
     Positions count the batches of an unchanged loop, or else the job's steps.
     """
 
-    def __init__(
-        self, position: int, clock: Callable[[], float] = clocks.monotonic, *, epoch_batches: int = 0
-    ) -> None:
+    def __init__(self, position: int, clock: Callable[[], float] = time.monotonic, *, epoch_batches: int = 0) -> None:
         """Until the first pause, one is expected after `epoch_batches`."""
         self._clock = clock
         self._began_at = clock()
@@ -88,24 +85,23 @@ class TimeAccount:
             self.note_script_time(self._clock() - self._script_since)
             self._script_since = None
 
-    def times(self, position: int, schema: int = SCHEMA) -> LoopTimes:
+    def times(self, position: int) -> LoopTimes:
+        """Return the report for a worker that has reached this position."""
         script_s = self._script_s
         if self._script_since is not None:
             script_s += self._clock() - self._script_since
-        times = LoopTimes(
-            batches=max(0, position - self._first_position),
-            elapsed_s=max(0.0, self._clock() - self._began_at),
-            script_s=script_s,
-            wait_s=self._wait_s,
-            pause_batches=max(self._pause_batches, position - self._pause_position, 1),
-        )
-        if schema < SCHEMA:
-            return times
         ended_s = list(self._recent_s)
         pauses = self._pauses
         if position == self._ended_position:  # The script may pause here again, as after a predicted pause.
             ended_s.pop()
             pauses = max(0, pauses - 1)
-        evaluation_s = fmean(ended_s[-RECENT_PAUSES:] or [0.0])
-        later = {"saved_s": self._saved_s, "pauses": pauses, "evaluation_s": evaluation_s}
-        return times.model_copy(update=later)
+        return LoopTimes(
+            batches=max(0, position - self._first_position),
+            elapsed_s=max(0.0, self._clock() - self._began_at),
+            script_s=script_s,
+            wait_s=self._wait_s,
+            pause_batches=max(self._pause_batches, position - self._pause_position, 1),
+            saved_s=self._saved_s,
+            pauses=pauses,
+            evaluation_s=fmean(ended_s[-RECENT_PAUSES:] or [0.0]),
+        )

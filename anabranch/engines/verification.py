@@ -20,9 +20,9 @@ from anabranch.identity.comparison import ScriptDifference, decisive, difference
 from anabranch.identity.configuration import optimizer_settings
 from anabranch.identity.disclosure.keys import script_key, users_key
 from anabranch.identity.disclosure.outlines import Sealer, sealed, sealed_description
-from anabranch.identity.machine import short_digest
 from anabranch.identity.outline import outline_of
 from anabranch.identity.script import Script
+from anabranch.inspection.machine import short_digest
 from anabranch.queue.protocol.host import VISIT_BYTES, Outline
 from anabranch.queue.protocol.messages import FACT_LIMIT, JobRecipe, JobStatus
 from anabranch.workers.common.notes import rank_and_size
@@ -151,5 +151,5 @@ def _agree_on_outline(facts: JobFacts, outline: Outline) -> Outline | None:
     try:
         data = b"".join(facts.agree(key, b"") for key in keys)
         return Outline.model_validate_json(zlib.decompressobj().decompress(data, VISIT_BYTES))
-    except (TypeError, ValueError, zlib.error):
+    except TypeError, ValueError, zlib.error:
         raise MalformedMessage("the job's outline cannot be read: install the release of its first worker") from None

@@ -46,6 +46,7 @@ class CatchUpFiles:
         self._process = os.getpid()
 
     def begin(self) -> None:
+        """Start to note the files that the script writes, and tell the launcher that they are doubtful."""
         if not self._has_audit_hook:  # It cannot be removed, so only a worker that has missed a pause gets it.
             self._has_audit_hook = True
             sys.addaudithook(self._audit)

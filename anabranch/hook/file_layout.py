@@ -26,6 +26,7 @@ _FILE = "layout"  # With the suffix of JSON, it would count among the settings t
 
 
 def is_within(path: str, folders: Iterable[str]) -> bool:
+    """Whether a normalized path is one of these, or lies below one."""
     return any(path == folder or path.startswith(f"{folder}/") for folder in folders)
 
 
@@ -46,10 +47,10 @@ class FileLayout:
 
     @classmethod
     def read(cls, own_folder: str) -> FileLayout:
-        """A folder of a release before 0.20 has no tree, but only the project."""
+        """Return the layout of a worker's folder. One without a stored layout has no tree, but only the project."""
         try:
             return cls(**json.loads(Path(own_folder, _FILE).read_bytes()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return cls(tree="", root=os.path.join(own_folder, PROJECT))
 
     def store(self, own_folder: str) -> None:

@@ -30,6 +30,7 @@ def copy_with_time(source: str | Path, target: str | Path) -> None:
 
 
 def is_environment(folder: str | Path) -> bool:
+    """Whether a folder is a virtual environment or a conda environment."""
     return any(os.path.exists(os.path.join(folder, mark)) for mark in _ENVIRONMENT_MARKS)
 
 
@@ -69,7 +70,7 @@ def unshare(path: str) -> None:
     """Replace a file by a copy if it has further hard links, so that writing it changes no other worker's."""
     try:
         status = os.lstat(path)
-    except (OSError, ValueError):  # The script gets its own error, if any.
+    except OSError, ValueError:  # The script gets its own error, if any.
         return
     if S_ISREG(status.st_mode) and status.st_nlink > 1:
         copy = os.path.join(os.path.dirname(path), f".anabranch-copy-{os.urandom(4).hex()}")

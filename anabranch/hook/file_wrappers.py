@@ -60,6 +60,7 @@ class FileWrappers:
         self._context = _Context()
 
     def watch(self) -> None:
+        """Wrap the standard library's functions for the rest of the process."""
         calls: dict[str, Callable[..., Any]] = {
             "stat": self._stat,
             "lstat": self._stat_for_glob,
@@ -75,14 +76,10 @@ class FileWrappers:
         if self._layout.shown and not self._layout.has_view:
             calls |= {"unlink": self._remove, "remove": self._remove, "rmdir": self._remove}
             wrap_function(shutil, "rmtree", self._remove)
-        accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10 keeps the functions there.
         for name, call in calls.items():
             setattr(os, name, FunctionWrapper(os, name, call))
         io.open = FunctionWrapper(io, "open", self._open)
         builtins.open = io.open
-        if accessor is not None:
-            for name in calls:
-                setattr(accessor, name, getattr(io if name == "open" else os, name))
         for name in ("copy", "copy2", "copyfile", "move"):
             wrap_function(shutil, name, self._quietly)
         wrap_function(os, "makedirs", self._quietly)
@@ -93,6 +90,7 @@ class FileWrappers:
         sys.meta_path.append(self)
 
     def watch_library(self, module: ModuleType) -> None:
+        """Wrap the functions of a module that `path_functions.py` lists."""
         path_functions.wrap_module(module, self._call_library)
 
     def overlook_package_search(self, module: ModuleType) -> None:
@@ -296,10 +294,6 @@ class FileWrappers:
         wrap_function(glob, "iglob", find)
         wrap_function(pathlib.Path, "glob", functools.partial(find_below, ""))
         wrap_function(pathlib.Path, "rglob", functools.partial(find_below, "**/"))
-        globber = getattr(glob, "_StringGlobber", None)  # Python 3.13 keeps the functions there.
-        for name in ("scandir", "lstat"):
-            if getattr(globber, name, None) is getattr(os, name).__wrapped__:
-                setattr(globber, name, getattr(os, name))
 
     def _matching(self, pattern: str, search: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Yield the matches. The pattern holds only while the search runs, and not while the script uses one."""

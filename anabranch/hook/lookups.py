@@ -48,6 +48,7 @@ class Notes:
         self._open_descriptor = os.open
 
     def add(self, kind: str, file: Any, pattern: str = "") -> None:
+        """Note one use of a file, if it matters. Many similar files in a folder get a single note with a pattern."""
         path = path_of(file)
         if not path or not self.matters(kind, path) or (kind, path, pattern) in self._noted:
             return
@@ -68,6 +69,7 @@ class Notes:
         return f"{path}/".startswith(self._own) and not f"{path}/".startswith(self._links)
 
     def matters(self, kind: str, path: str) -> bool:
+        """Whether the launcher needs to know of this use, unlike one of a library's or the machine's own files."""
         if kind not in (MISSED, LISTED) and self.is_own(path):
             return False
         for folder in (*self._own, self._tree):
@@ -95,7 +97,7 @@ def path_of(file: Any) -> str:
     try:
         name = os.fsdecode(file)
         return name and os.path.abspath(name)
-    except (TypeError, ValueError, OSError):
+    except TypeError, ValueError, OSError:
         return ""
 
 

@@ -70,6 +70,7 @@ def add(own_folder: str, mark: str) -> None:
 
 
 def remove(own_folder: str, mark: str) -> None:
+    """Withdraw a mark. The end of `CATCHING_UP` also enters the timeline."""
     with suppress(OSError):
         Path(own_folder, _FOLDER, mark).unlink()
         if mark == CATCHING_UP:
@@ -125,6 +126,7 @@ def note_discarded(path: str) -> None:
 
 
 def read_discarded(own_folder: str) -> list[str]:
+    """Return the files and folders that `note_discarded` has recorded since the last start."""
     return _read_lines(Path(own_folder, _DISCARDED))
 
 
@@ -135,6 +137,7 @@ def add_save_folder(own_folder: str, folder: str) -> None:
 
 
 def read_save_folders(own_folder: str) -> list[str]:
+    """Return the folders that `add_save_folder` has recorded in this launch."""
     return _read_lines(Path(own_folder, SAVE_FOLDERS))
 
 

@@ -36,7 +36,7 @@ def _calls_a_trainer(path: str, source: bytes) -> bool:
     """Whether a module calls a library's `Trainer` or a subclass, and not only an unrelated class of such a name."""
     try:
         nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):  # The project has survived a failed import.
+    except SyntaxError, ValueError:  # The project has survived a failed import.
         return False
     called = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}
     bases = {node.name: str(list(map(ast.unparse, node.bases))) for node in nodes if isinstance(node, ast.ClassDef)}

@@ -34,6 +34,7 @@ class PathFunction(NamedTuple):
         return args[self.place] if len(args) > self.place else named.get(self.keyword)
 
     def use_in(self, args: tuple[Any, ...], named: dict[str, Any]) -> str:
+        """Return what a call with these arguments does to its file, which may depend on its `mode`."""
         if self.use != OPENS:
             return self.use
         mode = args[self.place + 1] if len(args) > self.place + 1 else named.get("mode", "r")

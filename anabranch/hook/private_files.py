@@ -79,6 +79,7 @@ class _PathLog:
             file.write(json.dumps(os.path.normcase(path)).encode() + b"\n")
 
     def paths(self) -> set[str]:
+        """Return all logged paths, including those that other processes have appended since the last call."""
         start = self._read_bytes
         with suppress(FileNotFoundError):
             if self._file.stat().st_size > start:
@@ -108,6 +109,7 @@ class PrivateFiles:
         self._shared = {os.path.normcase(os.path.realpath(folder)) for folder in shared}
 
     def private_path(self, path: str) -> str:
+        """Return where this worker keeps its own version of the file at an absolute path."""
         rest = _below(path, self._project)
         if rest is not None:
             return os.path.normpath(os.path.join(self._own_folder, PROJECT, rest))
@@ -129,6 +131,7 @@ class PrivateFiles:
         return 2 * os.sep + rest if top == _NETWORK else f"{top}:{os.sep}{rest}"
 
     def written(self) -> Iterator[Path]:
+        """Yield this worker's private files."""
         for top in (PROJECT, _OUTSIDE):
             yield from filter(Path.is_file, sorted(Path(self._own_folder, top).rglob("*")))
 

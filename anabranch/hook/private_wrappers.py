@@ -33,6 +33,8 @@ def _real_folder(folder: str) -> str:
 
 
 class _ThreadBypassFlag(threading.local):
+    """Says whether the wrappers pass the current thread's calls through, as while they handle files themselves."""
+
     is_unwrapped = False
 
 
@@ -116,6 +118,7 @@ class PrivateWrappers:
                     setattr(holder, name, wrapper)
 
     def watch_library(self, module: ModuleType) -> None:
+        """Wrap the functions of a module that `path_functions.py` lists."""
         path_functions.wrap_module(module, self._call_library)
         if module.__name__ == "safetensors":
             wrap_safe_open(module, lambda file: self._redirected(file, READS))

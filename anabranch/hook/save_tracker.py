@@ -66,6 +66,7 @@ class SaveTracker:
         optimizers.register_optimizer_step_post_hook(after_step)
 
     def note_step(self) -> None:
+        """Record an optimizer step, which ends the current save unless the script is still writing."""
         now = time.monotonic()
         if self._role is None and now - self._step_noted_at < STEP_INTERVAL_S:
             return

@@ -65,6 +65,7 @@ def events(own_folder: str) -> list[Event]:
 
 
 def steps_ns(own_folder: str) -> list[int]:
+    """Return the times of the recorded optimizer steps, in ascending order."""
     times = array("q")
     with suppress(FileNotFoundError):
         data = Path(own_folder, _STEPS).read_bytes()

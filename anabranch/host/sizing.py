@@ -13,6 +13,7 @@ from anabranch.queue.server.aof import rewritten_from
 from anabranch.spec import RunSpec
 
 MERGE_BYTES = 9  # temporaries of a merge, per parameter of the fragment
+SNAPSHOTS_BYTES = 20  # for each parameter in lockstep: a snapshot with Adam's state, and that state of the last one
 PROCESS_BYTES = 800 * MB  # of `up` and its servers beside the tensors: code, buffers, and one large embedding
 LOG_SHARE = 0.1  # of the write budget, reserved for the journal and the event log
 
@@ -31,7 +32,13 @@ def version_bytes(spec: RunSpec, size: int, *, base: BaseCodec = "bf16") -> int:
 
 
 def memory_needed(
-    spec: RunSpec, size: int, workers: int, step_s: float | None = None, *, base: BaseCodec = "bf16"
+    spec: RunSpec,
+    size: int,
+    workers: int,
+    step_s: float | None = None,
+    *,
+    base: BaseCodec = "bf16",
+    is_lockstep: bool = False,
 ) -> int:
     """Bound the server's memory in bytes: the model, its replacement, superseded versions, and one contribution per
     worker and fragment. `step_s` is the pacing worker's step time, if known. Members that lag by more than a cycle
@@ -50,6 +57,7 @@ def memory_needed(
         (checkpoint_bytes(spec, size) + surplus) * (1 + being_replaced)
         + superseded * version
         + workers * encoded_bytes(spec.workers.codec, size)
+        + (SNAPSHOTS_BYTES * size if is_lockstep else 0)
     )
 
 
@@ -80,7 +88,7 @@ def folder_needed(
     needed = {
         "checkpoints": checkpoint_bytes(spec, size) * (spec.checkpoint.keep + 2),  # the best, and a new one
         "the server's file": max(rewritten_from(size), 2 * held) + held,  # a rewrite briefly keeps both files
-        "journal and event log": (options.journal_mb + options.tape_mb) * MB,
+        "journal and event log": (options.journal_mb + options.event_log_mb) * MB,
     }
     if options.archive_mb:
         needed["merge archive"] = options.archive_mb * MB
@@ -88,6 +96,7 @@ def folder_needed(
 
 
 def checkpoint_writes(spec: RunSpec, size: int, every_s: float | None) -> float:
+    """Return the bytes per day that checkpoints write."""
     if not every_s:
         return 0.0
     return checkpoint_bytes(spec, size) * DAY_S / every_s

@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.admin.operate import status
 from anabranch.host.run_setup.remembered import Remembered
@@ -119,10 +118,8 @@ async def bring_up(
 
 
 def _pinned_settings(spec: RunSpec | None, remembered: Remembered) -> frozenset[str]:
-    """Return the settings that the user has fixed, in this start's definition or else in an earlier one."""
-    if spec is None or spec.only_adjusts:
-        return remembered.pinned()
-    return spec.pinned()
+    """Return the settings that the user has fixed, in this start's definition or in an earlier one."""
+    return remembered.pinned() | (spec or RunSpec()).pinned()
 
 
 async def _keep_users_saved(server: EmbeddedServer) -> None:
@@ -202,6 +199,7 @@ async def _start_servers(
 
 
 async def _create_synchronizer_user(url: RunUrl, payloads: str) -> RunUrl:
+    """Create a least-privilege user for the synchronizer, and return its URL."""
     user = access.role_user(url.run, "up")
     password = access.new_password()
     rules = access.role_rules(Keys(url.run))["synchronizer"]
@@ -219,6 +217,7 @@ async def _create_synchronizer_user(url: RunUrl, payloads: str) -> RunUrl:
 
 
 def _url_through_proxy(front: Front, url: RunUrl, host: str) -> RunUrl:
+    """Rewrite the URL to go through the TLS proxy."""
     parts = urlsplit(url.server)
     address = address_of(host)
     if ":" in address:
@@ -289,7 +288,7 @@ async def run_stored(led: Led, ending: asyncio.Event) -> None:
     """Wait for a leader's first write. Until then, `status` finds no run, and `invite` no payload server."""
     synchronizer = led.synchronizer
     with suppress(TimeoutError):
-        async with compat.timeout(FIRST_WRITE_S):
+        async with asyncio.timeout(FIRST_WRITE_S):
             while not (synchronizer.has_stored or synchronizer.standby_for or led.task.done() or ending.is_set()):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -297,7 +296,7 @@ async def run_stored(led: Led, ending: asyncio.Event) -> None:
 async def members_left(synchronizer: Synchronizer, within_s: float = LEAVE_S) -> None:
     """Wait for the members of a stopped run to leave. One that missed the stop would wait for the server forever."""
     with suppress(TimeoutError):
-        async with compat.timeout(within_s):
+        async with asyncio.timeout(within_s):
             while _has_live_members(synchronizer):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL_S)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from anabranch.identity.machine import SCRIPT, plain_name
+from anabranch.inspection.machine import SCRIPT, plain_name
 from anabranch.queue.protocol.host import ALIAS, Input, Outline
 from anabranch.workers.model.samples import are_two_draws, unequal
 
@@ -289,7 +289,7 @@ class _Comparison:
         try:
             name = next(name for name in self._ours.settings if name.startswith("learning rate"))
             rates = float(self._ours.settings[name]) / float(self._theirs.settings[name])
-        except (StopIteration, KeyError, ValueError, ZeroDivisionError):
+        except StopIteration, KeyError, ValueError, ZeroDivisionError:
             return False
         return devices != 1 and any(math.isclose(rates, devices**power, rel_tol=0.01) for power in (0.5, 1))
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from anabranch.identity.machine import PATH, is_local, portable, short_digest
+from anabranch.inspection.machine import PATH, is_local, portable, short_digest
 from anabranch.workers.model.optimizer_copies import inner
 
 _OF_OPTIMIZERS = {"lr": "learning rate", "betas": "betas", "momentum": "momentum"}

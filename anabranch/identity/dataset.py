@@ -1,31 +1,22 @@
-"""Summarizes a script's training data: all of it where that is quick, and otherwise an evenly spread sample.
-
-Integers and text are hashed. Floats differ in their last bits between machines, so they are reduced to a few random
-projections, whose distance estimates that of the data.
-"""
+"""Summarizes a script's training data: all of it where that is quick, and otherwise an evenly spread sample."""
 
 from __future__ import annotations
 
 import logging
 import math
-import os
 import time
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any
 
 import numpy as np
-import torch
-from blake3 import blake3
-from numpy.typing import NDArray
 from torch.utils.data import Subset, TensorDataset
 
-from anabranch.identity.captured_values import CapturedValues, attributes
-from anabranch.identity.machine import is_path, short_digest
-from anabranch.identity.trials.state_restore import can_be_undone, same_draws, undone
+from anabranch.inspection.captured_values import CapturedValues
+from anabranch.inspection.content import MAX_FIELDS, Content
+from anabranch.inspection.machine import short_digest
+from anabranch.trials.state_restore import can_be_undone, same_draws, undone
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.sampling.examples import digest, exact_values, float_summary, row_digest
 from anabranch.workers.sampling.generators import seeded
@@ -36,15 +27,10 @@ READ_BUDGET_S = 3.0
 QUICK_READ_SHARE = 0.15  # A quick summary takes this share of that time.
 MIN_EXAMPLES = 8  # examples, which are read however long they take
 SAMPLED_EXAMPLES = 512  # examples that pass through a table's transform, once the whole table has been read
-MAX_FIELDS = 8  # of floats that are kept apart, so that large inputs do not hide a changed label
 MAX_INDEXED = 1 << 23  # elements of a tensor that the loop indexes
 TABLE_ROWS = 8192  # that are read at a time
 TABLE_ELEMENTS = 2**22  # of one tensor that are read at a time
 MAX_SORTED_EXAMPLES = 4096  # examples up to which a message can say that only their order differs
-
-_WIDTH = 1 << 14
-_PROJECTIONS = 6
-_MAX_DEPTH = 5
 
 
 @dataclass
@@ -66,108 +52,6 @@ class DatasetSummary:
         others = again.sketches()
         self.sketches |= {f"{name}: {key}": sketch for key, sketch in sketches.items() if others.get(key) == sketch}
         return is_stable and sketches == others
-
-
-@cache
-def _directions() -> NDArray[np.float64]:
-    return np.random.RandomState(0).standard_normal((_WIDTH, _PROJECTIONS))
-
-
-class _FloatDataSketch:
-    def __init__(self) -> None:
-        self._parts: list[Any] = []
-        self._size = 0
-        self._square = 0.0
-        self._sums = np.zeros(_PROJECTIONS)
-        self._draws = np.random.RandomState(1)
-
-    def add(self, values: NDArray[Any]) -> None:
-        self._parts.append(values.ravel())
-        self._size += values.size
-        if self._size >= 16 * _WIDTH:
-            self.result()
-
-    def result(self) -> list[float]:
-        if self._size:
-            values = np.concatenate([*self._parts, np.zeros(-self._size % _WIDTH)])
-            values[~(np.abs(values) < 1e30)] = 0  # Masks and missing values would drown the rest.
-            rows = values.reshape(-1, _WIDTH) @ _directions()
-            self._sums += (rows * self._draws.choice([-1, 1], rows.shape)).sum(axis=0)
-            self._parts = []
-            self._size = 0
-            self._square += float(values @ values)
-        return [float(f"{number:.10g}") for number in (math.sqrt(self._square), *self._sums)]
-
-
-class Content:
-    """Accumulates a fingerprint of examples, batches or columns: a hash, and random projections of their floats."""
-
-    def __init__(self, values: Iterable[Any] = ()) -> None:
-        self._hash = blake3()
-        self._floats = defaultdict[str, _FloatDataSketch](_FloatDataSketch)
-        self.is_readable = True
-        for value in values:
-            self.add(value)
-
-    def digest(self) -> str:
-        return self._hash.hexdigest()[:16]
-
-    def sketches(self) -> dict[str, list[float]]:
-        return {short_digest(name): sketch.result() for name, sketch in self._floats.items()}
-
-    def add(self, value: Any, name: str = "", depth: int = _MAX_DEPTH) -> None:
-        if isinstance(value, str):
-            # Machines keep their files in different folders.
-            text = os.path.basename(value) if is_path(value) else value
-            self._hash.update(text.encode(errors="backslashreplace") + b"\0")
-        elif isinstance(value, bytes):
-            self._hash.update(value)
-        elif value is None or isinstance(value, int):
-            self._hash.update(f"{value},".encode())
-        elif isinstance(value, torch.Tensor):
-            if value.dtype == torch.bfloat16:  # numpy lacks this type.
-                value = value.float()
-            self._add_array(value.numpy(force=True), name)
-        elif isinstance(value, float) or hasattr(type(value), "__array_interface__"):
-            self._add_array(np.asarray(value), name)
-        elif isinstance(value, os.PathLike):
-            self.add(os.path.basename(value))
-        elif depth and isinstance(value, list | tuple):
-            if len(value) > MAX_FIELDS and set(map(type, value)) in ({int}, {float}):
-                return self._add_array(np.asarray(value), name)
-            for index, part in enumerate(value):
-                self.add(part, f"{name}.{min(index, 2)}", depth - 1)
-        elif depth and (isinstance(value, Mapping) or (value := attributes(value))):
-            for key in sorted(value, key=str):
-                self.add(value[key], f"{name}.{key}", depth - 1)
-        else:
-            self.is_readable = False
-        return None
-
-    def _add_array(self, values: NDArray[Any], name: str) -> None:
-        self._hash.update(str(values.shape).encode())
-        is_image = values.dtype == np.uint8 and values.ndim > 2  # Decoders round differently.
-        if values.dtype.kind == "f" or is_image:
-            if name not in self._floats and len(self._floats) >= MAX_FIELDS:
-                name = ""  # The remaining fields share one sketch.
-            self._floats[name].add(values)
-        elif values.dtype.kind in "OU":
-            for value in values.ravel().tolist():
-                self.add(value, name, 2)
-        else:
-            self._hash.update(values.tobytes())
-
-    def add_column(self, column: Any, name: str) -> None:
-        """Add an Arrow array, whatever its layout in memory."""
-        column = getattr(column, "storage", column)
-        if hasattr(column, "value_lengths"):
-            self.add(column.value_lengths().fill_null(-1).to_numpy(), name)
-            self.add_column(column.flatten(), name)
-        elif column.type.num_fields:
-            for index, part in enumerate(column.flatten()):
-                self.add_column(part, f"{name}.{index}")
-        else:
-            self.add(column.to_numpy(zero_copy_only=False), name)
 
 
 def summary_of(
@@ -196,7 +80,7 @@ def summary_of(
             )
             with same_draws(captured):
                 if is_safe and not is_drawn and time.monotonic() < deadline:
-                    _add_first_format(dataset, summary)
+                    _add_plain_sample(dataset, summary)
                 if is_safe and not is_drawn and len(dataset) <= MAX_SORTED_EXAMPLES:
                     _add_rows_in_any_order(dataset, summary, min(deadline, time.monotonic() + budget_s / 10))
                 if isinstance(dataset[0], int | np.integer):
@@ -220,8 +104,8 @@ def _add_rows_in_any_order(dataset: Any, summary: DatasetSummary, deadline: floa
         summary.digests["any row"] = digest(sorted(rows))
 
 
-def _add_first_format(dataset: Any, summary: DatasetSummary) -> None:
-    """Add what release 0.7 has stored about its jobs' data."""
+def _add_plain_sample(dataset: Any, summary: DatasetSummary) -> None:
+    """Add a digest and the floats of a few examples. The oldest stored outlines have nothing else of their data."""
 
     def read(count: int) -> list[Any]:
         with seeded(0):

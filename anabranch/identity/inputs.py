@@ -6,17 +6,18 @@ import json
 import os
 import re
 import sys
+import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch._util.compat import tomllib
+from anabranch._util.text import unicode_encoding
 from anabranch.hook.marks import is_placeholder
 from anabranch.hook.options import files_seen, launched
 from anabranch.hook.startup.sitecustomize import SETTINGS
-from anabranch.identity.machine import HARDWARE, PATH, is_local, names_the_machine, portable, short_digest
-from anabranch.identity.source_code import is_project
+from anabranch.inspection.machine import HARDWARE, PATH, is_local, names_the_machine, portable, short_digest
+from anabranch.inspection.source_code import is_project
 from anabranch.queue.protocol.host import Input, Role
 
 MAX_FILES = 32
@@ -70,6 +71,7 @@ def arguments(words: Sequence[str]) -> dict[str, str]:
 
 
 def _input(name: str, value: str, local: Mapping[str, Any], role: Role, file: str = "") -> Input:
+    """Describe one input by its digest and role. Only a small number or a truth value is shown as it is."""
     is_float = _NUMBER.fullmatch(value) and not value.isdecimal()
     text = portable(float(value) if is_float else value)
     if text == PATH:
@@ -124,11 +126,12 @@ def _settings_files() -> Iterator[tuple[str, dict[str, str]]]:
 
 
 def _settings(suffix: str, content: bytes) -> dict[str, str]:
+    """Return a settings file's values by their dotted keys, or else one digest of its content."""
     yaml = getattr(sys.modules.get("yaml"), "safe_load", None)  # A script that reads YAML has imported it.
     parse: Any = {".json": json.loads, ".toml": tomllib.loads, ".yaml": yaml, ".yml": yaml}.get(suffix.lower())
     if parse is not None and content.count(b"\n") <= 10 * MAX_KEYS:
         with suppress(Exception):  # The script has its own parser, which may accept more.
-            parsed = parse(content.decode(json.detect_encoding(content)))
+            parsed = parse(content.decode(unicode_encoding(content)))
             flat = dict(_flattened(parsed)) if isinstance(parsed, dict) else {}
             if 0 < len(flat) <= MAX_KEYS:
                 return flat

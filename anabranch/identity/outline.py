@@ -17,17 +17,18 @@ import torch
 from torch.utils.data import Subset
 
 from anabranch.hook.options import LaunchOptions, launched
-from anabranch.identity.captured_values import CapturedValues
 from anabranch.identity.configuration import configuration_of, group_settings, optimizer_options, optimizer_settings
-from anabranch.identity.dataset import Content, DatasetSummary, summary_of
+from anabranch.identity.dataset import DatasetSummary, summary_of
 from anabranch.identity.inputs import inputs_of
-from anabranch.identity.machine import short_digest
 from anabranch.identity.script import Script
-from anabranch.identity.source_code import PARSED_BYTES, QUICKLY_PARSED_BYTES, SourceCode
-from anabranch.identity.trials.dataset_reads import IrreversibleRead, is_stateful, reads_undone
-from anabranch.identity.trials.probe import probed_loss
-from anabranch.identity.trials.state_restore import has_other_threads
+from anabranch.inspection.captured_values import CapturedValues
+from anabranch.inspection.content import Content
+from anabranch.inspection.machine import short_digest
+from anabranch.inspection.source_code import PARSED_BYTES, QUICKLY_PARSED_BYTES, SourceCode
 from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
+from anabranch.trials.dataset_reads import IrreversibleRead, is_stateful, reads_undone
+from anabranch.trials.probe import probed_loss
+from anabranch.trials.state_restore import has_other_threads
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.model.description import described
 from anabranch.workers.model.fingerprint import fingerprint, frozen_tensors, is_readable, sample
@@ -117,6 +118,7 @@ def _dropout(model: torch.nn.Module) -> dict[str, str]:
 
 
 def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
+    """Return the outline's fields about the model's initial weights, and about the platform that has made them."""
     named = {plain_name(name): parameter for name, parameter in unwrapped(model).named_parameters()}
     trained = {name: parameter for name, parameter in named.items() if parameter.requires_grad}
     device = next(iter(trained.values()), torch.empty(0)).device
@@ -247,6 +249,7 @@ def _text(value: str) -> str:
 
 
 def _details(description: Mapping[str, Any]) -> dict[str, str]:
+    """Return the names by which people recognize the job, and a digest of the script's exact text."""
     details = {}
     name = description.get("name")
     if name:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from anabranch.identity.trials.independence import LossTrial
+from anabranch.trials.independence import LossTrial
 from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.order import is_stream, plain_loader
 
@@ -59,7 +59,7 @@ class Script:
         """The micro-batches of an epoch, or 0 for a stream without a length."""
         try:
             return self.limit or max(1, len(self.loader))
-        except (TypeError, NotImplementedError):
+        except TypeError, NotImplementedError:
             return 0
 
     @property

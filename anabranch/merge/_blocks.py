@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,27 +26,23 @@ F32_MAX = float(np.finfo(np.float32).max)
 _RUN = 64  # elements squared and added in float32; whole runs are added in float64
 _TINY_MEAN_SQUARE = 1e-30
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
-_Scalar = TypeVar("_Scalar", bound=np.generic)
-
 
 class MapBlocks(Protocol):
     """The builtin `map` or an executor's `.map`: results in the order of the items."""
 
-    def __call__(self, fn: Callable[[Any], _R], items: Iterable[Any], /) -> Iterable[_R]:
+    def __call__[R](self, fn: Callable[[Any], R], items: Iterable[Any], /) -> Iterable[R]:
         """Apply `fn` to every item."""
 
 
 _areas = threading.local()
 
 
-def scratch(dtype: type[_Scalar], size: int, name: str = "") -> NDArray[_Scalar]:
+def scratch[Scalar: np.generic](dtype: type[Scalar], size: int, name: str = "") -> NDArray[Scalar]:
     """Return a thread-local buffer [size <= BLOCK], reused because page faults cost more than the arithmetic."""
     key = dtype.__name__ + name
     if not hasattr(_areas, key):
         setattr(_areas, key, np.empty(BLOCK, dtype))
-    area: NDArray[_Scalar] = getattr(_areas, key)
+    area: NDArray[Scalar] = getattr(_areas, key)
     return area[:size]
 
 
@@ -56,13 +52,13 @@ def spans(start: int, stop: int) -> Iterator[tuple[int, int]]:
         yield low, min(low + BLOCK, stop)
 
 
-def run_blocks(map_blocks: MapBlocks, work: Callable[[_T], _R], blocks: list[_T]) -> list[_R]:
+def run_blocks[T, R](map_blocks: MapBlocks, work: Callable[[T], R], blocks: list[T]) -> list[R]:
     """`[work(b) for b in blocks]`, several blocks to a task; a single task does not leave this thread."""
     tasks = [blocks[i : i + TASK] for i in range(0, len(blocks), TASK)]
     if len(tasks) <= 1:
         return [work(block) for block in blocks]
 
-    def run_task(task: list[_T]) -> list[_R]:
+    def run_task(task: list[T]) -> list[R]:
         return [work(block) for block in task]
 
     return [result for results in map_blocks(run_task, tasks) for result in results]

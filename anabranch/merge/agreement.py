@@ -90,6 +90,7 @@ class RecentDirection:
         return cosine
 
     def merged(self, parts: Sequence[tuple[str, Float32 | None, float]]) -> None:
+        """Update the direction from a merge's senders, samples and weights."""
         largest = max((weight for _, _, weight in parts), default=0.0) or 1.0
         total = np.zeros(self._spans[-1][1] if self._spans else 0, np.float32)
         for sender, sample, weight in parts:
@@ -105,7 +106,7 @@ class RecentDirection:
             if self._recent is None:
                 self._recent = step
             else:
-                self._recent = self._recent + np.float32(DIRECTION_SMOOTHING) * (step - self._recent)
+                self._recent = np.add(self._recent, DIRECTION_SMOOTHING * (step - self._recent), dtype=np.float32)
 
 
 def _dot(one: Float32, other: Float32) -> float:

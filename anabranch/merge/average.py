@@ -28,7 +28,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import NamedTuple, get_args
 
 import numpy as np
@@ -50,7 +49,7 @@ from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.matrices import transform
 from anabranch.merge.names import Rule as Rule
 from anabranch.merge.packed import Update, add_multiple
-from anabranch.merge.spectrum import SPECTRAL, Eigh, float32_eigh, lift
+from anabranch.merge.spectrum import SPECTRAL
 from anabranch.merge.thin import STACK, Matrix, is_thin, lift_stack
 from anabranch.merge.truncated import truncated
 
@@ -99,14 +98,9 @@ class MergeRules:
 
     matrix: Rule = "orthogonal"
     embedding: Rule = "radial"
-    means: bool = False  # mean norms without clipping, to replay archives of early releases
-    whole_tensors: bool = False  # every tensor is one matrix, as in archives from before release 0.3.0
     embeddings: frozenset[str] = frozenset()  # names of embeddings that match no pattern of the settings
     truncated: bool = False  # spectral rules decompose only the strongest directions of large matrices
-    stacked: bool = True  # `lift` handles thin matrices together; archives from before 0.7.0 have other rounding
     averaged: bool = False  # the plain average replaces the radial one, also as the input of spectral rules
-    masked: bool = True  # spectral rules keep the zeros of the average; not in archives from before 0.18.0
-    float32: bool = True  # `lift` decomposes in float32; archives up to 0.20.2 have the rounding of float64
     longest: float = LONGEST
 
     def __post_init__(self) -> None:
@@ -281,19 +275,13 @@ class _Merge:
         self.norms = norms
         self.theta = theta
         self.weightings: list[_Weighting] = []  # by tensor; a single delta needs none
-        self.whole_tensors = rules.whole_tensors
-        self.stacked = rules.stacked and not rules.whole_tensors
-        self.eigh: Eigh = float32_eigh if rules.float32 else np.linalg.eigh
-        exact = SPECTRAL | {"lift": partial(lift, eigh=self.eigh)}
-        self.spectral = truncated(exact) if rules.truncated else exact
-        self.masked = rules.masked
+        self.spectral = truncated(SPECTRAL) if rules.truncated else SPECTRAL
         self.finish = finish
         self.map_blocks = map_blocks
         self.out = out
         self.fragment = fragment
         self.rules = [rules.rule(tensor) for tensor in fragment.tensors]
         self.is_radial = [rule != "average" and not rules.averaged for rule in self.rules]
-        self.norms_are_means = rules.means
         self.longest = rules.longest
         combined = [(at, tensor) for at, tensor in enumerate(fragment.tensors) if not tensor.is_copied]
         self.counters = [at for at, tensor in combined if tensor.kind == "counter"]
@@ -375,21 +363,15 @@ class _Merge:
     def _average_weighting(self, norms: tuple[float, ...]) -> _Weighting:
         """Weight by the shares, scaling down deltas whose norm exceeds the limit."""
         lengths = self._clipped_norms(norms)
-        if self.norms_are_means:
-            most = math.inf
-        else:
-            most = self.longest * median(lengths, self.shares)
+        most = self.longest * median(lengths, self.shares)
         factors = [min(length, most) / norm if norm else 1.0 for length, norm in zip(lengths, norms, strict=True)]
         return _Weighting(tuple(share * factor for share, factor in zip(self.shares, factors, strict=True)))
 
     def _radial_weighting(self, norms: tuple[float, ...]) -> _Weighting:
         """Coefficients share_k · radius / ‖d_k‖, so that the combination has the deltas' own scale."""
         lengths = self._clipped_norms(norms)
-        if self.norms_are_means:
-            radius = sum(share * length for share, length in zip(self.shares, lengths, strict=True))
-        else:
-            moving = sum(share for share, norm in zip(self.shares, norms, strict=True) if norm)
-            radius = moving * median(lengths, self.shares)
+        moving = sum(share for share, norm in zip(self.shares, norms, strict=True) if norm)
+        radius = moving * median(lengths, self.shares)
         return _Weighting(
             tuple(share * (radius / norm) if norm else 0.0 for share, norm in zip(self.shares, norms, strict=True)),
             radius,
@@ -436,7 +418,7 @@ class _Merge:
         run_blocks(self.map_blocks, scale, [block for position in factors for block in self.blocks[position]])
 
     def _is_stacked(self, position: int) -> bool:
-        return self.stacked and self.rules[position] == "lift" and is_thin(self.fragment.tensors[position])
+        return self.rules[position] == "lift" and is_thin(self.fragment.tensors[position])
 
     def _stacks(self) -> list[list[int]]:
         """List the tensors with a spectral rule: thin ones in groups of one shape, and the others alone."""
@@ -463,7 +445,7 @@ class _Merge:
                 Matrix(segments[at][1], self.weightings[at].coefficients if self.weightings else ()) for at in stack
             ]
             shape = self.fragment.tensors[stack[0]].shape
-            done = lift_stack(shape, matrices, self.out, self.theta, self.deltas, self.eigh)
+            done = lift_stack(shape, matrices, self.out, self.theta, self.deltas)
         for position, is_done in zip(stack, done, strict=True):
             if not is_done:
                 self._transform(position)
@@ -476,8 +458,6 @@ class _Merge:
 
     def _changed(self, block: _TensorRange) -> NDArray[np.bool_] | None:
         """Mark the elements that a spectral rule may change, or return None for all."""
-        if not self.masked:
-            return None
         changed: NDArray[np.bool_] = self.out[block.start : block.stop] != 0
         if changed.all():
             return None
@@ -487,12 +467,9 @@ class _Merge:
         tensor, start, stop = self.fragment.segments[position]
         update = self.out[start:stop]
         rule = self.spectral[self.rules[position]]
-        if not self.whole_tensors:
-            pairs = zip(self.weightings[position].coefficients, self.deltas, strict=True) if self.weightings else ()
-            theta = None if self.theta is None else self.theta[start:stop]
-            transform(tensor, update, theta, list(pairs), start, rule)
-        elif len(tensor.shape) > 1:
-            rule(update.reshape(tensor.shape[0], -1), ())
+        pairs = zip(self.weightings[position].coefficients, self.deltas, strict=True) if self.weightings else ()
+        theta = None if self.theta is None else self.theta[start:stop]
+        transform(tensor, update, theta, list(pairs), start, rule)
 
     def _exact(self, position: int) -> None:
         """One tensor in float64, rounded once at the end."""

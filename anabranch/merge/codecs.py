@@ -29,6 +29,7 @@ _BF16_NAN = 0x7FC0
 
 
 def linear_bytes(size: int, bits: int) -> int:
+    """Return the size of so many elements of 4 or 8 bits, with their scales."""
     groups = -(-size // SHARING)
     return 2 * groups + groups * SHARING * bits // 8
 

@@ -16,7 +16,6 @@ from anabranch.merge._blocks import Float32
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.packed import Update, with_tail
 
-SCHEMA = 14  # the first message schema whose layouts have copied buffers
 KEPT_FROM = 0.5  # The source stays while its weight is above this share of the largest.
 
 

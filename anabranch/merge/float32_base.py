@@ -17,8 +17,6 @@ from anabranch.merge._blocks import Float32, scratch
 from anabranch.merge.codecs import SHARING, widened
 from anabranch.merge.kernels.plain import Codes, Halves
 
-SCHEMA = 14  # the first message schema whose layouts may have such a base
-
 
 @np.errstate(all="ignore")
 def quantize_step(

@@ -238,6 +238,7 @@ def plan_layout(tensors: Sequence[TensorSpec], fragments: int, base: BaseCodec =
 
 
 def indivisible_groups(tensors: Sequence[TensorSpec]) -> list[list[int]]:
+    """Group the positions of the tensors that must share a fragment."""
     groups = [[position] for position, tensor in enumerate(tensors) if not tensor.is_copied]
     copied = [position for position, tensor in enumerate(tensors) if tensor.is_copied]
     if copied:

@@ -65,9 +65,16 @@ def next_version(
         merger = replace(merger, rules=merger.rules.for_job(averaged=averaged, plain=plain))
     merger = replace(merger, outer=replace(merger.outer, lr=share * merger.outer.lr))
     advance = partial(
-        merger.advance, fragment, old.theta, old.momentum, deltas, weights,
-        norms=norms, bounded=bounded, map_blocks=map_blocks,
-    )  # fmt: skip
+        merger.advance,
+        fragment,
+        old.theta,
+        old.momentum,
+        deltas,
+        weights,
+        norms=norms,
+        bounded=bounded,
+        map_blocks=map_blocks,
+    )
     advanced = advance()
     if broadcast == "int4" and not isinstance(advanced, str):
         theta, momentum = advanced

@@ -34,6 +34,7 @@ class PackedUpdate:
         self.tail = np.frombuffer(payload, "<f4", exact, cut).copy()  # The copy is aligned.
 
     def __getitem__(self, span: slice) -> Float32:
+        """Decode a range."""
         start, stop, _ = span.indices(self.size)
         if start >= self._rounded:
             values: Float32 = self.tail[start - self._rounded : stop - self._rounded]
@@ -67,6 +68,7 @@ class PackedUpdate:
                 total[first - start : last - start] += self[first:last] * coefficient
 
     def groups(self, which: slice | NDArray[np.intp]) -> Float32:
+        """Decode some groups of 64 elements into one flat vector."""
         return decode_groups(self._kernels, self._scales[which], self._codes[which])
 
 

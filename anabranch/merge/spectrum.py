@@ -36,7 +36,6 @@ Terms = Iterable[tuple[float, Float32]]
 """Coefficient and update of each worker. The merged update is proportional to their sum."""
 
 Spectral = Callable[[Float32, Terms], None]
-Eigh = Callable[[Float32], tuple[Float32, Float32]]
 
 # Float32 can hold the squares of the norms between these.
 MIN_NORM = 2.0**-60
@@ -71,7 +70,7 @@ def float32_eigh(symmetric: Float32) -> tuple[Float32, Float32]:
     return np.linalg.eigh(symmetric)
 
 
-def lift(matrix: Float32, terms: Terms = (), *, eigh: Eigh = float32_eigh) -> None:
+def lift(matrix: Float32, terms: Terms = ()) -> None:
     """Raise the weak singular values of `matrix` to the root mean square of all, in place.
 
     A strong singular value is lowered only if workers pull against each other in its direction. With different data
@@ -86,7 +85,7 @@ def lift(matrix: Float32, terms: Terms = (), *, eigh: Eigh = float32_eigh) -> No
     if scaled is None:
         return
     near_one = scaled[0]
-    squares, vectors = eigh(near_one @ near_one.T)  # in ascending order
+    squares, vectors = float32_eigh(near_one @ near_one.T)  # in ascending order
     to_rms = np.maximum(squares / squares.mean(), MAX_GAIN**-2) ** -0.5
     gains = np.maximum(to_rms, 1)
     left = vectors[:, -CHECKED:].T.copy()

@@ -17,7 +17,7 @@ from anabranch.merge._blocks import BLOCK, Float32, Float64
 from anabranch.merge.fragments import TensorSpec
 from anabranch.merge.matrices import DECAYED, QUIET
 from anabranch.merge.packed import Update, briefly
-from anabranch.merge.spectrum import CHECKED, CONTESTED, MAX_GAIN, Eigh, one_thread
+from anabranch.merge.spectrum import CHECKED, CONTESTED, MAX_GAIN, float32_eigh, one_thread
 
 THIN = 64  # the longest short side
 STACK = 4 * BLOCK  # elements that are handled together
@@ -45,7 +45,6 @@ def lift_stack(
     merged: Float32,
     theta: Float32 | None,
     deltas: Sequence[Update],
-    eigh: Eigh,
 ) -> list[bool]:
     """Lift matrices of one shape within `merged`, in place. Return for each whether that was done: the general rule
     has to handle extreme values, and untrained rows that change the number of singular values."""
@@ -62,7 +61,7 @@ def lift_stack(
     needed_rows = min(shape) + 1 if is_tall else min(shape)
     usable = (trained.sum(axis=1) >= needed_rows) & (total > _MIN_SQUARES) & (total < _MAX_SQUARES)
     gram[~usable] = np.eye(min(shape))
-    squares, vectors = eigh(gram)
+    squares, vectors = float32_eigh(gram)
     to_rms = np.maximum(squares / squares.mean(axis=1, keepdims=True), MAX_GAIN**-2) ** -0.5
     gains = np.maximum(to_rms, 1)
     if matrices[0].coefficients:
@@ -79,20 +78,18 @@ def lift_stack(
 
 
 def _trained_rows(stack: Float32, theta: Sequence[Float32] | None) -> NDArray[np.bool_]:
+    """Mark the rows of each matrix that were trained, by the rule of `matrices.py`."""
     squares = _row_products(stack, stack)
     trained: NDArray[np.bool_] = squares > QUIET**2 * squares.mean(axis=1, keepdims=True)
     if theta is not None:
-        along, own = (np.array(list(map(_row_products, other, theta))) for other in (stack, theta))
+        along, own = (np.array(list(map(_row_products, other, theta, strict=True))) for other in (stack, theta))
         trained &= along <= DECAYED * np.sqrt(squares) * np.sqrt(own)
     return trained
 
 
 def _row_products(first: Float32, second: Float32) -> Float32:
-    products: Float32
-    if first.shape[-1] > THIN:  # BLAS is faster, except for short rows. This is `np.vecdot` of NumPy 2.
-        products = np.matmul(first[..., None, :], second[..., :, None])[..., 0, 0]
-    else:
-        products = np.einsum("...j,...j->...", first, second)
+    is_long = first.shape[-1] > THIN  # BLAS is faster, except for short rows.
+    products: Float32 = np.vecdot(first, second) if is_long else np.einsum("...j,...j->...", first, second)
     return products
 
 

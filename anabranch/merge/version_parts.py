@@ -140,6 +140,7 @@ def first_copy(fragment: Fragment, theta: Float32) -> memoryview | None:
 def worker_copy(
     theta: Float32, worker_weights: memoryview | None, exact: int = 0, *, map_blocks: MapBlocks = map
 ) -> memoryview:
+    """Return the workers' copy of a version: `worker_weights`, or else Θ rounded to bfloat16."""
     if worker_weights is not None:
         return worker_weights
     return split(theta, exact, map_blocks=map_blocks)[0]

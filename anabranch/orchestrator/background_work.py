@@ -1,4 +1,4 @@
-"""Background work that the core orders: fetches, merges and the initial model. Each ends with an event."""
+"""Background work that the core orders: fetches, merges, sums and whole models. Each ends with an event."""
 
 from __future__ import annotations
 
@@ -8,10 +8,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from anabranch.errors import BlobMissing, LeadershipLost, PayloadError, ServerError
+from anabranch.errors import BlobMissing, LeadershipLost, MessageError, PayloadError, ServerError
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.events import Event, FetchFailed, InitFailed, InitReady, MergeFinished, Offer
-from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge
+from anabranch.orchestrator.core.events import (
+    Event,
+    FetchFailed,
+    GradientsSummed,
+    InitFailed,
+    InitReady,
+    MergeFinished,
+    Offer,
+    SnapshotFetched,
+)
+from anabranch.orchestrator.core.instructions import Fetch, FetchInit, FetchSnapshot, Instruction, Merge, SumGradients
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.housekeeping.payload_slots import persist_in_other_slots
 from anabranch.orchestrator.model.backend import PartsUnread
@@ -44,6 +53,10 @@ class BackgroundWork:
                 self.context.spawn(self._merge(work), "merge")
             case FetchInit():
                 self.context.spawn(self._initialize_from_worker(work), "fetch version 0")
+            case SumGradients():
+                self.context.spawn(self._sum(work), "sum gradients")
+            case FetchSnapshot():
+                self.context.spawn(self._fetch_snapshot(work), "fetch a snapshot")
 
     def initialize_from_file(self, path: Path) -> None:
         self.context.spawn(self._initialize_from_file(path), "read --init")
@@ -79,12 +92,38 @@ class BackgroundWork:
             self.global_model.prepared.pop(order.round, None)
         self.events.put_nowait(MergeFinished(order.round, claim, reason))
 
+    async def _sum(self, order: SumGradients) -> None:
+        try:
+            add = partial(self.global_model.gradient_sums.add, order)
+            claim = await self.context.persist(add, "sum gradients", bounded=False)
+        except PayloadError as error:
+            is_gone = isinstance(error, BlobMissing)
+            self.events.put_nowait(GradientsSummed(order.deal, order.index, None, str(error), is_gone))
+        else:
+            self.events.put_nowait(GradientsSummed(order.deal, order.index, claim))
+            await self.context.persist(partial(self.global_model.gradient_sums.clean_up, order), "delete gradients")
+
+    async def _fetch_snapshot(self, order: FetchSnapshot) -> None:
+        model = self.global_model
+        try:
+            take = partial(model.take_snapshot, order.weights)
+            versions = await self.context.persist(take, "fetch a snapshot", bounded=False)
+        except (PayloadError, MessageError) as error:
+            self.events.put_nowait(SnapshotFetched(order.deal, (), str(error), isinstance(error, BlobMissing)))
+            return
+        for version in versions:
+            await persist_in_other_slots(self.context, model, version)
+        if self.state.lockstep is not None and self.state.lockstep.deal.number == order.deal:
+            model.prepared = dict(zip(order.rounds, versions, strict=True))  # Any others were never committed.
+            digests = tuple(version.theta_claim.digest for version in versions)
+            self.events.put_nowait(SnapshotFetched(order.deal, digests))
+
     async def _initialize_from_worker(self, order: FetchInit) -> None:
         try:
             initial = await self.context.persist(
                 lambda: self.global_model.take_init(order.message), "fetch version 0", bounded=False
             )
-        except (LeadershipLost, ServerError):
+        except LeadershipLost, ServerError:
             raise
         except Exception as error:  # A member's input must never end the run.
             log.debug("version 0 refused", exc_info=True)

@@ -8,17 +8,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redis.asyncio import Redis
 
-from anabranch._util import compat
 from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.replay.archive import Archive
 from anabranch.orchestrator.replay.journal import Journal
+from anabranch.orchestrator.reporting.event_log import EventLog
 from anabranch.orchestrator.reporting.metrics import Metrics
 from anabranch.orchestrator.reporting.replicas import Replicas
-from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.checkpoints import Checkpoints
 from anabranch.queue.client.connection import ServerInstance, connect
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.synchronizer")
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class Context:
@@ -51,7 +48,7 @@ class Context:
     write_budget: float  # bytes per day; 0: unlimited
     pinned: frozenset[str]  # see `RunSpec.pinned`
     clock: SteadyClock
-    tape: Tape
+    event_log: EventLog
     journal: Journal | None
     archive: Archive | None
     checkpoints: Checkpoints | None
@@ -68,7 +65,7 @@ class Context:
     redis: Redis
     writer: FencedWriter
     stack: AsyncExitStack  # closes the term's resources
-    tasks: compat.TaskGroup
+    tasks: asyncio.TaskGroup
     ended: asyncio.Event = field(default_factory=asyncio.Event)  # The term's tasks are being cancelled.
     applied: frozenset[str] = frozenset()  # see `LeadOptions.applied`
     stay: bool = False  # see `LeadOptions.stay`
@@ -102,7 +99,7 @@ class Context:
         task: asyncio.Task[None] = self.tasks.create_task(work, name=f"synchronizer: {name}")
         return task
 
-    async def persist(
+    async def persist[T](
         self, action: Callable[[], Awaitable[T]], what: str, *, reading: bool = False, bounded: bool = True
     ) -> T:
         """Retry an action through outages. With `reading`, the clock pauses while it fails. Pass `bounded=False` for
@@ -110,7 +107,7 @@ class Context:
 
         def attempt() -> Awaitable[T]:
             # A transfer that fails while it is cancelled raises only its error. Retrying would block the term's end.
-            if self.ended.is_set() and (task := asyncio.current_task()) is not None and compat.is_cancelling(task):
+            if self.ended.is_set() and (task := asyncio.current_task()) is not None and task.cancelling():
                 raise asyncio.CancelledError
             return action()
 

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from redis.exceptions import ResponseError
 
-from anabranch._util import compat
 from anabranch._util.faults import fail_at
 from anabranch.errors import CommandRefused, MessageError, ReplyTooLong, ServerUnfit
 from anabranch.orchestrator.context import Context
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("anabranch.synchronizer")
 
 MAX_ENTRIES_PER_S = 200.0  # of one stream: a heartbeat comes ten times a second, a contribution with a round
+MAX_ANSWERS_PER_S = 1000.0  # In lockstep, every step brings a report and up to 64 fragments.
 MAX_REPLY_BYTES = 8 * 2**20  # Larger replies are read in pieces or skipped.
 BLOCK_S = 0.2  # maximum delay before a blocking read includes new streams
 PAUSE_ABOVE_STREAMS = 500  # With more streams, listing them costs more than their entries, so a pause follows a read.
@@ -48,13 +48,17 @@ ALLOWED: dict[str, tuple[type[messages.Message], ...]] = {
         messages.Evaluated,
         messages.FactsRequest,
         messages.Farewell,
+        messages.GradientFragment,
         messages.Init,
         messages.JobReport,
         messages.Proposal,
+        messages.Published,
         messages.RangeRequest,
+        messages.Ready,
         messages.Register,
         messages.StateOffer,
         messages.StateRequest,
+        messages.StepReport,
     ),
     "progress stream": (messages.Progress,),
     "control stream": (messages.Command,),
@@ -74,6 +78,11 @@ def read_entry(entry: StreamEntry, stream: str, sender: str, run: str) -> Receiv
     if not isinstance(message, ALLOWED[stream]):
         return Unreadable(sender, number, f"a {message.type} message is not allowed in the {stream}")
     return Received(sender, number, message, data)
+
+
+def is_step_answer(event: Event) -> bool:
+    """Whether this is one of the messages that a replica sends in every step of a job in lockstep."""
+    return isinstance(event, Received) and isinstance(event.message, messages.GradientFragment | messages.StepReport)
 
 
 class InboxReader:
@@ -120,11 +129,13 @@ class InboxReader:
         return await self._reader.read(redis, block_ms)
 
     def events(self, entries: list[StreamEntry]) -> list[Event]:
-        return [
-            read_entry(entry, *self._senders[entry.stream], self._keys.run)
-            for entry in entries
-            if entry.stream in self._senders
-        ]
+        events: list[Event] = []
+        for entry in entries:
+            if entry.stream in self._senders:
+                events.append(read_entry(entry, *self._senders[entry.stream], self._keys.run))
+                if is_step_answer(events[-1]):
+                    self._reader.refund(entry.stream, 1 - MAX_ENTRIES_PER_S / MAX_ANSWERS_PER_S)
+        return events
 
     async def drop_damaged(self, redis: Redis) -> list[str]:
         """Stop reading keys that are no longer streams, and return their owners."""
@@ -161,8 +172,9 @@ class Inbox:
         context.spawn(self._watch_server(), "watch the server")
 
     async def drain(self) -> None:
+        """Read all waiting entries before a timer fires."""
         with suppress(CommandRefused, *STALL):  # the reading task deals with those
-            async with compat.timeout(REPLY_S):
+            async with asyncio.timeout(REPLY_S):
                 self._enqueue(await self.inboxes.read(self._reading, None))
 
     def _enqueue(self, entries: list[StreamEntry]) -> None:
@@ -219,11 +231,11 @@ class Inbox:
                 await asyncio.sleep(LONGEST_S / 4)
             finally:
                 with suppress(*OUTAGE):
-                    await pubsub.aclose()  # type: ignore[no-untyped-call]
+                    await pubsub.aclose()
 
     async def _count_entries(self) -> None:
         keys = self.context.keys
-        for name, key in {"broadcast": keys.broadcast, "tape": keys.tape, "control": keys.control}.items():
+        for name, key in {"broadcast": keys.broadcast, "tape": keys.event_log, "control": keys.control}.items():
             self.context.metrics.entries.labels(name).set(await self.context.redis.xlen(key))
 
     async def _watch_server(self) -> None:

@@ -35,7 +35,7 @@ class LeadOptions:
     advertised_payloads: str = ""  # the same server for members, if they reach it elsewhere
     drain_s: float = 0.0  # time to finish work in flight at shutdown
     journal_mb: int = 128  # size limit; 0 disables the journal
-    tape_mb: int = 256  # event log size limit (a few hours of thirty workers); 0 is unlimited
+    event_log_mb: int = 256  # event log size limit (a few hours of thirty workers); 0 is unlimited
     archive_mb: int = 0  # size limit; 0 disables the archive
     alert_url: str | None = None
     sinks: tuple[str, ...] = ()  # experiment trackers, as `trackers.parse_sink` takes them

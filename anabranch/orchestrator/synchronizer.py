@@ -14,11 +14,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from anabranch import errors
-from anabranch._util import compat
-from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import end_tasks, leaf
 from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.context import Context
@@ -27,14 +25,15 @@ from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.options import GB, MB, LeadOptions
 from anabranch.orchestrator.replay.archive import Archive
 from anabranch.orchestrator.replay.journal import Journal
+from anabranch.orchestrator.reporting.event_log import EventLog
 from anabranch.orchestrator.reporting.metrics import Metrics
 from anabranch.orchestrator.reporting.replicas import Replicas
-from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, RunCopy
 from anabranch.orchestrator.storage.loading import load_run
 from anabranch.orchestrator.term import Term
 from anabranch.queue.client.connection import ServerInstance, connect
 from anabranch.queue.client.preflight import check_server, look, unfit
+from anabranch.queue.client.releases import check_leader
 from anabranch.queue.client.retries import REPLY_S, STALL, Outages, persist
 from anabranch.queue.client.scripts import FencedWriter, LeaseHolder
 from anabranch.queue.client.server_errors import NO_ANSWER
@@ -52,7 +51,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.synchronizer")
 
-T = TypeVar("T")
 
 UNFIT_S = 1.0  # interval between failed preflight checks
 QUICK_S = 10.0  # Back off from the third consecutive term that a server change ends within this time.
@@ -142,7 +140,7 @@ class Synchronizer:
     def _open_logs(self) -> None:
         directory = self.directory
         options = self._options
-        self.tape = Tape(directory, options.tape_mb * MB)
+        self.event_log = EventLog(directory, options.event_log_mb * MB)
         self.journal = Journal(directory, options.journal_mb * MB) if directory and options.journal_mb else None
         self.archive = Archive(directory, options.archive_mb * MB) if directory and options.archive_mb else None
         self._snapshots = SnapshotStore()
@@ -215,7 +213,7 @@ class Synchronizer:
 
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
-            stack.callback(self.tape.close)
+            stack.callback(self.event_log.close)
             stack.callback(self._snapshots.close)
             for kept in (self.journal, self.archive):
                 if kept is not None:
@@ -226,7 +224,7 @@ class Synchronizer:
             stack.push_async_callback(redis.aclose)
             if not await self._unless_ending(check_server(redis, self.url, patient=True), "check the server"):
                 return
-            await self._check_schema(redis)
+            await self._check_release(redis)
             while not self._ending.is_set():
                 began = self._loop_s()
                 try:
@@ -254,7 +252,7 @@ class Synchronizer:
         reason = f"the server lost acknowledged writes or was restarted {self._quick} times in quick succession"
         self._stand_still(findings.forgetful_server(f"{reason}: waiting up to {wait_s:g} s"))
         with suppress(TimeoutError):
-            async with compat.timeout(wait_s):
+            async with asyncio.timeout(wait_s):
                 await self._ending.wait()
         self._stand_still(None)
 
@@ -266,11 +264,13 @@ class Synchronizer:
             self.changed.set()
             self.known.set()
 
-    async def _check_schema(self, redis: Redis) -> None:
-        """Raise `SchemaMismatch` for an incompatible run at startup instead of at failover."""
+    async def _check_release(self, redis: Redis) -> None:
+        """Raise `SchemaMismatch` if a later release has stored the run, or if another one leads it."""
         try:
-            async with compat.timeout(REPLY_S):
-                await read_run(redis, self.keys)
+            async with asyncio.timeout(REPLY_S):
+                record = await read_run(redis, self.keys)
+                if record is not None:
+                    await check_leader(redis, self.keys, record)
         except errors.SchemaMismatch:
             raise
         except (errors.AnabranchError, *STALL) as error:  # loading the run deals with it
@@ -321,7 +321,7 @@ class Synchronizer:
         self, redis: Redis, instance: ServerInstance, writer: FencedWriter, lease_s: float, stack: AsyncExitStack
     ) -> None:
         try:
-            async with compat.TaskGroup() as tasks:
+            async with asyncio.TaskGroup() as tasks:
                 context = Context(
                     url=self.url,
                     spec=self.spec,
@@ -333,7 +333,7 @@ class Synchronizer:
                     applied=self._applied,
                     stay=self._stay,
                     clock=self.clock,
-                    tape=self.tape,
+                    event_log=self.event_log,
                     journal=self.journal,
                     archive=self.archive,
                     checkpoints=self.checkpoints,
@@ -447,10 +447,10 @@ class Synchronizer:
         if isinstance(error, errors.ServerChanged) and self._memory is not None and not self._ending.is_set():
             return
         with suppress(errors.LeadershipLost, errors.ServerError, *STALL):
-            async with compat.timeout(RELEASE_S):
+            async with asyncio.timeout(RELEASE_S):
                 await writer.renew(0)
 
-    async def _persist(self, action: Callable[[], Awaitable[T]]) -> T:
+    async def _persist[T](self, action: Callable[[], Awaitable[T]]) -> T:
         return await persist(
             action, "take the lease", log, timeout_s=REPLY_S, on_state=self.clock.set_receiving, outages=self.outages
         )

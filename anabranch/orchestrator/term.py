@@ -13,9 +13,9 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
-from anabranch._util import compat
 from anabranch._util.faults import fail_at
 from anabranch.errors import LeadershipLost, ServerChanged, ServerError
 from anabranch.orchestrator.background_work import BackgroundWork
@@ -39,13 +39,13 @@ from anabranch.orchestrator.housekeeping.expiry import end_expired_invitations
 from anabranch.orchestrator.housekeeping.payload_quotas import PayloadQuotas
 from anabranch.orchestrator.housekeeping.payload_slots import PayloadSlots
 from anabranch.orchestrator.housekeeping.retention import Retention
-from anabranch.orchestrator.inbox import BLOCK_S, Inbox
+from anabranch.orchestrator.inbox import BLOCK_S, Inbox, is_step_answer
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.planning.planner import Planner
 from anabranch.orchestrator.replay.journal import JournaledCore
 from anabranch.orchestrator.reporting.bottleneck import Bottleneck
 from anabranch.orchestrator.reporting.event_lines import log_event
-from anabranch.orchestrator.reporting.tape import Event as TapeEvent
+from anabranch.orchestrator.reporting.event_log import Event as LoggedEvent
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule, interval_s
 from anabranch.orchestrator.storage.checkpoint_service import CheckpointService
@@ -71,6 +71,16 @@ def store_every(members: int) -> float:
     return max(MIN_STORE_INTERVAL_S, min(MAX_STORE_INTERVAL_S, members / STORED_PER_S))
 
 
+def only_collects_answers(events: Sequence[Event], batch: Decisions) -> bool:
+    """Whether a batch has nothing to store but the deletion of answers to a deal from their inboxes.
+
+    That can wait, since the answers are no part of the stored state, and a new leader deals the step again.
+    """
+    if batch.everything or batch.changed or batch.removed or batch.outcomes or not all(map(is_step_answer, events)):
+        return False
+    return all(isinstance(i, (do.Consume, do.SumGradients)) for i in batch.instructions)
+
+
 class Term:
     """Drives the decision core for as long as this process holds the leader's lease.
 
@@ -83,6 +93,8 @@ class Term:
     1. `_start_at_once` sets timers, and hands fetches and merges to `BackgroundWork`, whose results return as events.
     2. `_store` writes the batch as one transaction, which `BatchWriter` has built. Only now do members see it.
     3. `_follow_up` applies its effects in this process, such as installing a new version.
+
+    A batch that only collects answers to a deal in lockstep is not stored. The next one consumes their entries too.
     """
 
     def __init__(self, context: Context, loaded: Loaded) -> None:
@@ -100,11 +112,12 @@ class Term:
         self._deciding = asyncio.Lock()  # held from a decision until it is in the event log
         self._pinned = context.pinned | loaded.state.spec.pinned(stored=True)
         self._bottleneck = Bottleneck()
+        self._postponed: list[do.Consume] = []
         self._batch_writer = BatchWriter(
             context.keys,
             self.core,
             loaded.global_model,
-            context.tape,
+            context.event_log,
             loaded.record,
             loaded.history,
             context.replicas,
@@ -147,20 +160,20 @@ class Term:
             return
         self._events.put_nowait(Draining())
         with suppress(TimeoutError):
-            async with compat.timeout(within_s):
+            async with asyncio.timeout(within_s):
                 await self._drained.wait()
                 await self.checkpoint()
 
     async def stop_deciding(self) -> None:
         """Stop deciding, once the batch in flight has reached the journal and event log or has timed out."""
         with suppress(TimeoutError):
-            async with compat.timeout(LAST_WRITE_TIMEOUT_S):
+            async with asyncio.timeout(LAST_WRITE_TIMEOUT_S):
                 await self._deciding.acquire()
 
     async def record_shutdown(self) -> None:
         """Record a clean shutdown, so that the next leader need not suspect data loss after a server restart."""
         with suppress(LeadershipLost, WriteRefused, ServerError, *STALL):
-            async with compat.timeout(LAST_WRITE_TIMEOUT_S):
+            async with asyncio.timeout(LAST_WRITE_TIMEOUT_S):
                 await self._context.writer.write(self._batch_writer.parting())
                 await self._slots.part()
 
@@ -235,7 +248,7 @@ class Term:
                 stores_everything = is_last or now - stored_at >= store_every(len(core.state.members))
                 if stores_everything:
                     stored_at = now
-                await self._carry_out(everything=stores_everything)
+                await self._carry_out(everything=stores_everything, events=events)
             if core.state.draining and not any(r.stage == "merging" for r in core.state.rounds.values()):
                 self._drained.set()
 
@@ -272,7 +285,7 @@ class Term:
             wait_s = max(0.0, min(BLOCK_S, next_at - now))
         if self._events.empty() and wait_s > 0:
             with suppress(TimeoutError):
-                async with compat.timeout(wait_s):
+                async with asyncio.timeout(wait_s):
                     return self._queued_events(await self._events.get())
         fired = self._timers.pop_due(self._clock.tick())
         if not fired:
@@ -287,9 +300,14 @@ class Term:
         return events
 
     async def _carry_out(
-        self, *, everything: bool = False, begun: Transaction | None = None, unlogged: Sequence[TapeEvent] = ()
+        self,
+        *,
+        everything: bool = False,
+        events: Sequence[Event] = (),
+        begun: Transaction | None = None,
+        unlogged: Sequence[LoggedEvent] = (),
     ) -> None:
-        """Store the next batch and apply its effects. `begun` and `unlogged` are passed to `BatchWriter.describe`."""
+        """Store the batch of these `events`, and apply its effects. `BatchWriter` gets `begun` and `unlogged`."""
         batch = self.core.take(everything=everything)
         if batch is None:
             return
@@ -302,23 +320,26 @@ class Term:
                 later_merges.append(instruction)
             else:
                 self._start_at_once(instruction, now)
-        if not batch.writes:
+        if not batch.writes or only_collects_answers(events, batch):
+            self._postponed += [i for i in batch.instructions if isinstance(i, do.Consume)]
             self.core.stored(batch, self._broadcast, now)
             return
         if batch.everything:
             self.global_model.bottleneck = self._bottleneck.finding(self.core.state)
-        transaction, tape_events = self._batch_writer.describe(batch, now, begun, unlogged)
-        self._context.tape.unstored = tape_events
+        whole = replace(batch, instructions=(*self._postponed, *batch.instructions)) if self._postponed else batch
+        self._postponed = []
+        transaction, logged_events = self._batch_writer.describe(whole, now, begun, unlogged)
+        self._context.event_log.unstored = logged_events
         if any(isinstance(i, do.Commit) for i in batch.instructions):
             fail_at("before commit")
         restoring = begun is not None and self._loaded.restored is not None
         names_versions = restoring or any(isinstance(i, do.Birth) for i in batch.instructions)
         began = time.monotonic()
         self._broadcast = (await self._store(transaction, names_versions=names_versions)).broadcast
-        self._context.tape.unstored = []
+        self._context.event_log.unstored = []
         if batch.everything and self._batch_writer.shown is not None:
             self._context.metrics.stored(self._batch_writer.shown)
-        self._record(tape_events)
+        self._record(logged_events)
         self._follow_up(batch, time.monotonic() - began)
         for merge in later_merges:
             self._start_at_once(merge, now)
@@ -332,20 +353,21 @@ class Term:
                 self.global_model.drop(sender, entry)
             case do.Merge() if self._drained.is_set():
                 pass  # The last checkpoint would lack it. The next leader merges the same contributions.
-            case do.Fetch() | do.Merge() | do.FetchInit():
+            case do.Fetch() | do.Merge() | do.FetchInit() | do.SumGradients() | do.FetchSnapshot():
                 self._background.begin(instruction)
 
-    def _record(self, events: list[TapeEvent]) -> None:
-        tape = self._context.tape
+    def _record(self, events: list[LoggedEvent]) -> None:
+        event_log = self._context.event_log
         for event in events:
-            tape.append(event)
+            event_log.append(event)
             self._context.metrics.event(event, self._clock.now)
             log_event(event, self._context.writer.epoch)
-        tape.flush()
+        event_log.flush()
         if events:
             self._context.changed.set()
 
     def _follow_up(self, batch: Decisions, write_s: float) -> None:
+        """Apply the effects of a stored batch."""
         for instruction in batch.instructions:
             match instruction:
                 case do.Commit():

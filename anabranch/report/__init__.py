@@ -15,8 +15,8 @@ from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.orchestrator.core.stored_state import saved_at
+from anabranch.orchestrator.reporting.event_log import ROUTINE, events_in
 from anabranch.orchestrator.reporting.history import RUN, RunHistory
-from anabranch.orchestrator.reporting.tape import ROUTINE, events_in
 from anabranch.orchestrator.storage.loading import state_of
 from anabranch.orchestrator.web.answers import to_json
 from anabranch.queue.client.url import RunUrl

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import aiohttp
 
-from anabranch._util import compat
 from anabranch._util.values import unquoted
 from anabranch.queue.protocol.messages import Load
 from anabranch.serving.pressure import Pressure
@@ -29,6 +28,7 @@ class Disks:
         self._last: tuple[float, int] | None = None
 
     def share(self, now: float) -> float:
+        """Return the share of the time since the last call in which some task waited for I/O, or 0 if unknown."""
         try:
             words = self._path.read_text(encoding="ascii").split()
         except OSError:
@@ -49,13 +49,14 @@ class LinkUtilization:
         self._last: dict[tuple[str, str], tuple[float, int]] = {}
 
     def share(self, now: float) -> float:
+        """Return the share of its capacity that the busiest network interface has used since the last call."""
         fullest = 0.0
         for interface in self._interfaces.glob("*"):
             for way in ("rx_bytes", "tx_bytes"):
                 try:
                     capacity = int((interface / "speed").read_text(encoding="ascii")) * 1e6 / 8  # Mbit/s; −1: none
                     moved = int((interface / "statistics" / way).read_text(encoding="ascii"))
-                except (OSError, ValueError):
+                except OSError, ValueError:
                     continue
                 key = interface.name, way
                 at, before = self._last.get(key, (now, moved))
@@ -95,8 +96,9 @@ async def watch(source: Source, every_s: float, on_load: Callable[[Load], None])
                     load = load.model_copy(update={"pressure": None})
                     log.warning(
                         "%s: %s. While the serving pressure is unknown, this worker synchronizes like any other",
-                        source, str(error) or type(error).__name__,
-                    )  # fmt: skip
+                        source,
+                        str(error) or type(error).__name__,
+                    )
             on_load(load)
             await asyncio.sleep(max(0.0, started + every_s - time.monotonic()))
 
@@ -111,6 +113,8 @@ def _look_of(source: Source, http: aiohttp.ClientSession) -> Look:
 
 
 class _InferenceMetricsScraper:
+    """Reads an inference server's metrics at each call, and turns them into its load."""
+
     def __init__(self, http: aiohttp.ClientSession, url: str, names: Names, objective_s: float) -> None:
         self._http = http
         self._url = url
@@ -130,9 +134,11 @@ class _InferenceMetricsScraper:
 
 
 def _of_number(ask: Hook) -> Look:
+    """Adapt a user's hook, which returns a pressure from 0 to 1 or None. Its faults become `ValueError`."""
+
     async def look() -> Load:
         try:
-            async with compat.timeout(ANSWER_S):
+            async with asyncio.timeout(ANSWER_S):
                 number = await asyncio.to_thread(ask)
         except Exception as error:  # A faulty user hook must not stop training.
             raise ValueError(f"{type(error).__name__}: {error}") from error
@@ -154,6 +160,7 @@ class _File:
         self._seen_at = 0.0
 
     def read(self, clock: Callable[[], float]) -> float:
+        """Return the number in the file. Raises `ValueError` if the file has not been written for too long."""
         written = self._path.stat().st_mtime_ns
         now = clock()
         if written != self._written:

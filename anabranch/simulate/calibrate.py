@@ -80,10 +80,14 @@ def calibrate(recordings: Sequence[Loads]) -> Chosen:
         {"policy": "schedule", "late_pct": statistics.fmean(_bound(h, shipped, lasts_s, slope) for h in second)}
     )
     return {
-        "rows": rows, "settings": _policy_settings(best), "seconds": sum(map(_seconds, histories)),
-        "every_s": shipped.every_s, "synchronization_s": lasts_s, "late_per_pressure": slope,
+        "rows": rows,
+        "settings": _policy_settings(best),
+        "seconds": sum(map(_seconds, histories)),
+        "every_s": shipped.every_s,
+        "synchronization_s": lasts_s,
+        "late_per_pressure": slope,
         "schedule": _times(histories[0], shipped, lasts_s, slope),
-    }  # fmt: skip
+    }
 
 
 def _policy_settings(settings: ServingSpec) -> Chosen:

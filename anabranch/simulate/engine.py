@@ -62,6 +62,7 @@ class Engine:
         return self.feed(Started(fresh, init_given))
 
     def succeed(self, state: State) -> list[Instruction]:
+        """Simulate a failover: a new leader starts from this state with fresh timers."""
         self.core = self._make_core(state)
         self._timers = Timers()
         return self.start(fresh=False)

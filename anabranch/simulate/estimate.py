@@ -67,9 +67,13 @@ def _row(way: str, learners: int, shares: TimeShares, fleet: Fleet) -> dict[str,
     means = "decoupled" if learners > 1 else "data-parallel"
     needed = bandwidth_gbit(means, UTILIZATION, fleet.step_s, max(2, learners), fleet.parameters)
     return {
-        "way": way, "learners": learners, "goodput": 100 * shares.goodput, "uptime": 100 * shares.uptime,
-        "gbit_s": needed, "link_is_enough": needed <= fleet.link_gbit,
-    }  # fmt: skip
+        "way": way,
+        "learners": learners,
+        "goodput": 100 * shares.goodput,
+        "uptime": 100 * shares.uptime,
+        "gbit_s": needed,
+        "link_is_enough": needed <= fleet.link_gbit,
+    }
 
 
 def _codec(fleet: Fleet) -> Codec:

@@ -77,6 +77,7 @@ class Server:
                 self._admit()
 
     def reading(self) -> Reading:
+        """Return the server's current metrics."""
         answered = len(self.first_token_s)
         there = len(self._running), len(self._waiting)
         return Reading(*there, 0.0, answered, self._late, self._latency_s, self._spent_s)

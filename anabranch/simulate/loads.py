@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Event
+from anabranch.orchestrator.core.events import Event, Received
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.replay.decisions import replay_decisions
-from anabranch.orchestrator.replay.rules import rules_of
 from anabranch.queue.protocol.messages import Progress
 from anabranch.spec import RunSpec
 
@@ -64,7 +63,7 @@ class Watcher:
         self._began = now if self._began is None else self._began
         self.spec = core.state.spec
         if (
-            not isinstance(what, rules_of(core.state.revision).received)
+            not isinstance(what, Received)
             or not isinstance(message := what.message, Progress)
             or message.load is None
         ):
@@ -80,12 +79,19 @@ class Watcher:
         earlier = then[1].load
         self.looks.append(
             Look(
-                member.name, now - self._began, now - then[0], load.pressure, member.synchronizing,
-                serving.synchronizations - then[2], load.requests - earlier.requests, load.late - earlier.late,
-                load.latency_s - earlier.latency_s, message.processed - then[1].processed,
+                member.name,
+                now - self._began,
+                now - then[0],
+                load.pressure,
+                member.synchronizing,
+                serving.synchronizations - then[2],
+                load.requests - earlier.requests,
+                load.late - earlier.late,
+                load.latency_s - earlier.latency_s,
+                message.processed - then[1].processed,
                 message.bytes_sent - then[1].bytes_sent,
             )
-        )  # fmt: skip
+        )
 
     def loads(self) -> Loads:
         if not self.looks or self.spec is None:

@@ -83,7 +83,7 @@ class Plan(Section):
 
 
 def read_plan(path: Path) -> Plan:
-    """`SpecError` names every key that is wrong, and its line."""
+    """Read the file of `--workers`. `SpecError` names every key that is wrong."""
     file = TomlFile.read(path, "--workers")
     try:
         return Plan.model_validate(file.data)
@@ -161,14 +161,20 @@ def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator
         for index in range(kind.count):
             begins = number * JOIN_STEPS
             yield SimulatedMachine(
-                _name(place, index), fastest / kind.tokens_per_s, spread=0.05, tokens=plan.step_tokens,
-                up_s=_seconds(sent, kind.upload) / unit_s, down_s=_seconds(received, kind.download) / unit_s,
-                joins_at=begins, leaves_at=begins + steps * kind.hours_per_day / 24,
-            )  # fmt: skip
+                _name(place, index),
+                fastest / kind.tokens_per_s,
+                spread=0.05,
+                tokens=plan.step_tokens,
+                up_s=_seconds(sent, kind.upload) / unit_s,
+                down_s=_seconds(received, kind.download) / unit_s,
+                joins_at=begins,
+                leaves_at=begins + steps * kind.hours_per_day / 24,
+            )
             number += 1
 
 
 def _name(place: int, index: int) -> str:
+    """Name a machine by its kind's position in the plan and its own index."""
     return f"{place + 1}.{index + 1}"
 
 

@@ -56,12 +56,17 @@ def goodput_table(failures: Failures | None = None, seed: int = 0) -> dict[str, 
 
     cells = [
         GoodputCell(
-            max(1, learners), learners != RIGID, chips, 100 * of(learners, chips).goodput, goodput,
-            100 * of(learners, chips).uptime, uptime,
+            max(1, learners),
+            learners != RIGID,
+            chips,
+            100 * of(learners, chips).goodput,
+            goodput,
+            100 * of(learners, chips).uptime,
+            uptime,
         )
         for learners, row in GOODPUT.items()
         for chips, (goodput, uptime) in zip(CHIPS, row, strict=True)
-    ]  # fmt: skip
+    ]
     off = [abs(cell.goodput - cell.goodput_published) for cell in cells]
     off_uptime = [abs(cell.uptime - cell.uptime_published) for cell in cells]
     return {
@@ -138,9 +143,14 @@ def _bandwidth_cells() -> Iterator[dict[str, Any]]:
             for percent, published in zip(UTILIZATION, values, strict=True):
                 ours = bandwidth_gbit(way, percent / 100, step_s, sites)
                 yield {
-                    "step_s": step_s, "sites": sites, "way": way, "utilization": percent, "gbit_s": ours,
-                    "gbit_s_published": published, "error": _error(ours, published, way, percent),
-                }  # fmt: skip
+                    "step_s": step_s,
+                    "sites": sites,
+                    "way": way,
+                    "utilization": percent,
+                    "gbit_s": ours,
+                    "gbit_s_published": published,
+                    "error": _error(ours, published, way, percent),
+                }
 
 
 def _error(ours: float, published: float, way: str, percent: int) -> float | None:
@@ -196,9 +206,12 @@ def _cell(
     merges: list[float] = []
     world = play(_spec(24, **rounds), machines, STEPS, seed, lambda world: merges.append(world.now))
     return {
-        "way": way, "pace": 100 * len(merges) / STEPS, "pace_published": published,
-        "goodput": 100 * (goodput(world.state) or 0.0), "merged_share": 100 * world.merged_share,
-    }  # fmt: skip
+        "way": way,
+        "pace": 100 * len(merges) / STEPS,
+        "pace_published": published,
+        "goodput": 100 * (goodput(world.state) or 0.0),
+        "merged_share": 100 * world.merged_share,
+    }
 
 
 def scavenged(seed: int = 0) -> dict[str, Any]:

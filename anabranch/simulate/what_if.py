@@ -2,7 +2,7 @@
 
 Recorded events cannot simply be replayed, because a changed decision changes all later events. Instead, the journal
 supplies each worker's presence, speed and latency. That fleet is simulated under the original settings, which shows
-the simulation's accuracy, and under the new ones. Both simulations use the live rules, even for an old journal.
+the simulation's accuracy, and under the new ones.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Event
+from anabranch.orchestrator.core.events import Event, MergeFinished, Received
+from anabranch.orchestrator.core.instructions import Merge, Send
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.orchestrator.replay.decisions import replay_decisions
-from anabranch.orchestrator.replay.rules import rules_of
 from anabranch.queue.protocol import messages
 from anabranch.simulate.fleet import SimulatedMachine, play
 from anabranch.spec import RunSpec
@@ -52,7 +52,7 @@ def read_recording(paths: Sequence[Path]) -> Recording:
 
     again = replay_decisions(list(paths), watch=watch)
     if again.difference is not None:
-        raise UsageError(f"the journal does not replay under this release: {again.difference}")
+        raise UsageError(f"the journal does not replay: {again.difference}")
     longest = max(terms, key=lambda term: term.seconds, default=None)
     if longest is None or longest.seconds < MIN_S or not longest.machines():
         seconds = 0.0 if longest is None else longest.seconds
@@ -80,16 +80,15 @@ class Recording:
         """An event that the core was given, or a batch that it gave."""
         self.state = state
         self.last = now
-        rules = rules_of(state.revision)
-        if isinstance(what, rules.decisions):
+        if isinstance(what, Decisions):
             for instruction in what.instructions:
-                if isinstance(instruction, rules.send) and isinstance(instruction.message, messages.Call):
+                if isinstance(instruction, Send) and isinstance(instruction.message, messages.Call):
                     self._called.setdefault(instruction.message.round, now)
-                elif isinstance(instruction, rules.merge):
+                elif isinstance(instruction, Merge):
                     self._closed[instruction.round] = now
-        elif isinstance(what, rules.received):
+        elif isinstance(what, Received):
             self._receive(state, what.message, now)
-        elif isinstance(what, rules.merge_finished) and what.round in self._closed:
+        elif isinstance(what, MergeFinished) and what.round in self._closed:
             self.merges_s.append(now - self._closed.pop(what.round))
 
     def _receive(self, state: State, message: messages.Message, now: float) -> None:
@@ -118,16 +117,20 @@ class Recording:
         return min((answer for seen in self.incarnations.values() for answer in seen.answers_s), default=0.0) / 2
 
     def machines(self) -> list[SimulatedMachine]:
-        """Model the recorded workers. Without a reported transfer time (schema 1), use the fastest answer's."""
+        """Model the recorded workers. Without a reported transfer time, use the fastest answer's."""
         return [
             SimulatedMachine(
-                f"{seen.name}.{incarnation}", seen.step_s, SPREAD, seen.tokens,
+                f"{seen.name}.{incarnation}",
+                seen.step_s,
+                SPREAD,
+                seen.tokens,
                 up_s=seen.transfer_s or min(seen.answers_s, default=2 * self.latency_s) - 2 * self.latency_s,
-                joins_at=seen.since - self.first, leaves_at=seen.until - self.first,
+                joins_at=seen.since - self.first,
+                leaves_at=seen.until - self.first,
             )
             for incarnation, seen in self.incarnations.items()
             if seen.step_s > 0 and seen.tokens > 0
-        ]  # fmt: skip
+        ]
 
 
 def what_if(recording: Recording, changed: RunSpec, seed: int = 0) -> dict[str, Any]:
@@ -135,7 +138,7 @@ def what_if(recording: Recording, changed: RunSpec, seed: int = 0) -> dict[str, 
     state = recording.state
     tokens = state.tokens - recording.merged
     rounds = state.merges - recording.rounds
-    recorded = _row("recorded", recording.seconds, rounds, tokens, rules_of(state.revision).goodput(state))
+    recorded = _row("recorded", recording.seconds, rounds, tokens, goodput(state))
     return {
         "seed": seed,
         "seconds": recording.seconds,
@@ -149,15 +152,21 @@ def _play(name: str, recording: Recording, spec: RunSpec, seed: int) -> dict[str
     workers = spec.workers.model_copy(update={"heartbeat_s": recording.seconds})  # Presence is already known.
     played = spec.model_copy(update={"rounds": rounds, "workers": workers})
     world = play(
-        played, recording.machines(), recording.seconds, seed,
-        latency_s=recording.latency_s, merge_s=statistics.median(recording.merges_s or [0.0]),
-    )  # fmt: skip
+        played,
+        recording.machines(),
+        recording.seconds,
+        seed,
+        latency_s=recording.latency_s,
+        merge_s=statistics.median(recording.merges_s or [0.0]),
+    )
     state = world.state
     return _row(name, recording.seconds, state.merges, state.tokens, goodput(state))
 
 
 def _row(name: str, seconds: float, rounds: int, tokens: int, share: float | None) -> dict[str, Any]:
     return {
-        "name": name, "rounds_per_minute": 60 * rounds / seconds, "tokens_merged": tokens,
+        "name": name,
+        "rounds_per_minute": 60 * rounds / seconds,
+        "tokens_merged": tokens,
         "goodput": None if share is None else 100 * share,
-    }  # fmt: skip
+    }

@@ -293,7 +293,7 @@ class World:
             [self._payloads[offer.entry] for offer, _ in order.parts],
             [weight for _, weight in order.parts],
             broadcast=self.spec.workers.broadcast,
-            bounded=[offer.message.parcel > 0 for offer, _ in order.parts],
+            bounded=[offer.message.push_number > 0 for offer, _ in order.parts],
             last=order.last,
             averaged=order.averaged,
             plain=order.plain,
@@ -316,6 +316,7 @@ class World:
         return merge_seconds(self.layout.fragments[fragment], self._merger.rules, workers)
 
     def _worker_weights(self, fragment: int) -> Float32:
+        """Return the workers' copy of the newest version."""
         version = self._versions[fragment]
         exact = self.layout.fragments[fragment].exact
         if self.spec.workers.broadcast == "fp32":
@@ -403,6 +404,7 @@ class World:
         return self.merged_of(worker) / max(1, worker.ledger.processed)
 
     def merged_of(self, worker: SimulatedWorker) -> float:
+        """Return one worker's merged tokens, weighted by the fragments' parameters."""
         member = self.state.members.get(worker.incarnation)
         if member is not None:
             return weighted(member.account.applied, self.state.sizes)

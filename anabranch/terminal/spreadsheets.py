@@ -48,6 +48,7 @@ EVENT_COLUMNS = ("id", "time", "kind", "reason", "name", "incarnation", "round",
 
 
 def write_events(path: Path, events: Sequence[dict[str, Any]]) -> None:
+    """Write an event log as .jsonl, .csv or .parquet."""
     if path.suffix == ".jsonl":
         path.write_text("".join(f"{json.dumps(event)}\n" for event in events), encoding="utf-8")
         return

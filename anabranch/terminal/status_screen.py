@@ -39,6 +39,7 @@ def print_status(console: Console, shown: dict[str, Any]) -> None:
 
 
 def print_launch(console: Console, shown: dict[str, Any]) -> None:
+    """Show a `launch --on` as its own terminal does."""
     for line in _launch_standing(shown).split("\n"):
         print_line(console, line)
     fleet = shown.get("host", {}).get("fleet")
@@ -78,6 +79,7 @@ def _phase_and_findings(title: Text, shown: dict[str, Any]) -> Text:
 
 
 def _standing(shown: dict[str, Any]) -> Text:
+    """Format the phase, findings, throughput and open rounds."""
     text = _phase_and_findings(Text.assemble("run ", (shown["run"], "bold")), shown)
     if "members" not in shown:
         return text

@@ -108,6 +108,7 @@ def ledger_table(rows: list[dict[str, Any]], width: int) -> Table:
 
 
 def runs_table(rows: list[dict[str, Any]]) -> Table:
+    """Build the table of `anabranch runs`."""
     table = Table(box=None, pad_edge=False)
     for name in ("run", "state", "workers", "tokens", "parameters", "memory"):
         table.add_column(name, justify="left" if name in ("run", "state") else "right", overflow="fold")

@@ -48,10 +48,12 @@ def share_text(value: float | None) -> str:
 
 
 def sentence(finding: dict[str, str]) -> str:
+    """Format a finding with its remedy."""
     return f"{finding['says']}; {finding['remedy']}"
 
 
 def summary_line(shown: dict[str, Any]) -> str:
+    """Summarize the run's status in one line."""
     if not shown.get("fragments"):
         return str(shown["phase"])
     heldout = shown["heldout"]
@@ -106,6 +108,7 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
     done = share_done(shown)
     left_s = shown.get("pace", {}).get("left_s")
     real_interval = shown.get("pace", {}).get("sync_interval_steps") or 0
+    interval = max(shown["settings"]["inner_steps"], round(real_interval))
     spares = job.get("spares", ())
     reached = f"{quantity(shown['tokens'])} tokens"
     if job.get("steps"):  # The share follows the whole steps that are shown.
@@ -120,7 +123,7 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
         f"loss {loss:.4g}" if loss is not None else "",
         f"held-out loss {shown['heldout'][-1][1]:.4g}" if shown["heldout"] else "",
         count_text(shown["live"], "worker") + (f" ({len(spares)} spare)" if spares else ""),
-        f"sync interval {max(shown['settings']['inner_steps'], round(real_interval)):,}",
+        "in lockstep" if job.get("lockstep") else f"sync interval {interval:,}",
         f"about {duration_text(max(1, round(left_s)))} left" if left_s else "",
     ]
     return ", ".join(part for part in parts if part)

@@ -49,8 +49,9 @@ def reseed(loader: object, data_seed: int) -> bool:
     log.log(
         logging.INFO if log.hasHandlers() else logging.WARNING,  # without a logging setup, only warnings are shown
         "mixed data_seed %d into %s (in a callback, reseed=False turns this off)",
-        data_seed, "the data order and the global random generators" if changed else "the global random generators",
-    )  # fmt: skip
+        data_seed,
+        "the data order and the global random generators" if changed else "the global random generators",
+    )
     if not changed:
         log.warning(
             "the training data is not shuffled in a way that can be reseeded, so workers with the same data may "
@@ -66,16 +67,11 @@ def reseed_globals(data_seed: int) -> None:
     torch.manual_seed(torch.initial_seed())  # This passes the seed on to the accelerators.
 
 
-def numpy_bit_generator() -> Any:
-    """Return the source of `np.random`'s functions. NumPy 1.23 has no `get_bit_generator`."""
-    return np.random.mtrand._rand._bit_generator
-
-
 def _reseed_host(data_seed: int) -> None:
     # Calling `seed` would make these two count as seeded by the script.
     random.setstate(random.Random(derive_seed(random.random(), data_seed)).getstate())
     numpy_seed = derive_seed(np.random.random(), data_seed)
-    if isinstance(numpy_bit_generator(), np.random.MT19937):
+    if isinstance(np.random.get_bit_generator(), np.random.MT19937):
         np.random.set_state(np.random.RandomState(numpy_seed).get_state())
     else:
         np.random.seed(numpy_seed)
@@ -161,6 +157,7 @@ def _samplers(outer: object) -> Iterator[Any]:
 
 
 def _contents(value: object, depth: int = _DEPTH) -> Iterator[Any]:
+    """Yield the value, or what a container holds."""
     if not isinstance(value, list | tuple | dict):
         yield value
         return

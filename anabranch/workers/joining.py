@@ -88,10 +88,22 @@ def join(
         IslandBroken: Another rank failed or has a different model.
     """
     session = start_session(
-        url, model, optimizer, name=name, label=label, duty=duty, offload_base=offload_base, warm_start=warm_start,
-        timeout_s=timeout_s, on_adopt=on_adopt, serving=serving, also_sync=also_sync, processor=processor,
-        allow_differences=allow_differences, step=step,
-    )  # fmt: skip
+        url,
+        model,
+        optimizer,
+        name=name,
+        label=label,
+        duty=duty,
+        offload_base=offload_base,
+        warm_start=warm_start,
+        timeout_s=timeout_s,
+        on_adopt=on_adopt,
+        serving=serving,
+        also_sync=also_sync,
+        processor=processor,
+        allow_differences=allow_differences,
+        step=step,
+    )
     launch = launched()
     if launch is not None and launch.draw:  # Otherwise all workers would draw the same batches.
         reseed_unseeded(session.data_seed)

@@ -22,16 +22,16 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import torch
 from torch.optim.adamw import adamw
 
-from anabranch._util.compat import Self
 from anabranch.errors import UsageError
 from anabranch.merge.spectrum import A, B, C
 from anabranch.workers.common.arguments import real
 from anabranch.workers.model.hidden_matrices import divide
+from anabranch.workers.model.state_dtypes import loading_dtypes
 from anabranch.workers.model.tensors import gathered, local, share_in
 
 _ITERATIONS = 5
@@ -117,9 +117,13 @@ class Muon(torch.optim.Optimizer):
         matrices: bool = True,
     ) -> None:
         defaults = {
-            "lr": lr, "momentum": momentum, "betas": betas, "eps": eps, "weight_decay": weight_decay,
+            "lr": lr,
+            "momentum": momentum,
+            "betas": betas,
+            "eps": eps,
+            "weight_decay": weight_decay,
             "matrices": matrices,
-        }  # fmt: skip
+        }
         super().__init__(params, defaults)
 
     @classmethod
@@ -201,7 +205,8 @@ class Muon(torch.optim.Optimizer):
                     f"this optimizer state has no {', '.join(sorted(missing))} in its parameter groups, so it is "
                     "not from anabranch.Muon; start with a fresh optimizer instead"
                 )
-        super().load_state_dict(state_dict)
+        with loading_dtypes(preserve=False):
+            super().load_state_dict(state_dict)
         for ours, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
             for parameter, number in zip(ours["params"], saved["params"], strict=True):
                 dtype = _kept(parameter)
@@ -246,12 +251,18 @@ class Muon(torch.optim.Optimizer):
             [],
             [self.state[p]["step"] for p in parameters],
             fused=True if device.type == "cpu" else None,  # on accelerators, fused needs `step` on the device
-            amsgrad=False, beta1=beta1, beta2=beta2, lr=float(group["lr"]), weight_decay=group["weight_decay"],
-            eps=group["eps"], maximize=False,
-        )  # fmt: skip
+            amsgrad=False,
+            beta1=beta1,
+            beta2=beta2,
+            lr=float(group["lr"]),
+            weight_decay=group["weight_decay"],
+            eps=group["eps"],
+            maximize=False,
+        )
         _write(values, parameters)
 
     def _averages(self, parameters: list[torch.nn.Parameter], key: str) -> list[torch.Tensor]:
+        """Return a state tensor of each parameter, initialized to zeros."""
         for parameter in parameters:
             state = self.state[parameter]
             if key not in state:

@@ -36,6 +36,7 @@ def _get(address: str, headers: Mapping[str, str], method: str = "GET", timeout_
         with _open(request, timeout=timeout_s) as answer:
             return str(answer.read(1 << 20).decode())
     except HTTPError as error:
+        error.close()
         if error.code == 404:
             return ""
         raise
@@ -82,6 +83,7 @@ CLOUDS: dict[str, tuple[str, Callable[[str], str | None]]] = {
 
 
 def parse_cloud(text: str) -> tuple[str, str]:
+    """Parse CLOUD or CLOUD=ADDRESS into a name and an address."""
     name, _, address = text.partition("=")
     if name not in CLOUDS:
         raise UsageError(
@@ -122,8 +124,11 @@ def _watch(name: str, address: str, tell: Callable[[str], object], over: threadi
             if reachable:
                 log.warning(
                     "--spot %s: %s does not respond (%s), so preemption notices will be missed. Check that this "
-                    "machine is in that cloud and can access its metadata service", name, address, error,
-                )  # fmt: skip
+                    "machine is in that cloud and can access its metadata service",
+                    name,
+                    address,
+                    error,
+                )
             reachable = False
         else:
             if reason is not None:

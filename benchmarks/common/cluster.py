@@ -10,12 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from operator import methodcaller
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import redis
 from redis.crc import key_slot
 
-from anabranch._util.compat import Self
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 from benchmarks.common.ports import reserved_port

@@ -73,7 +73,7 @@ class Live:
     directory: Path
     pid: int  # of the synchronizer
 
-    def tape(self, kind: str) -> list[dict[str, Any]]:
+    def event_log(self, kind: str) -> list[dict[str, Any]]:
         """Events of that kind so far."""
         path = self.directory / "run" / "tape.jsonl"
         lines = path.read_text().splitlines() if path.exists() else []

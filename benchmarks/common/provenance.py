@@ -12,10 +12,19 @@ PACKAGE = Path(__file__).parents[2] / "anabranch"
 
 #: The code that decides what is merged, when, and how.
 DECISIVE = (
-    "spec.py", "merge", "orchestrator/core/rounds", "orchestrator/core/job", "orchestrator/core/members",
-    "workers/member/versions/adoption.py", "workers/member/learner.py", "workers/member/steps",
-    "orchestrator/planning", "engines/optimizer", "simulate/merge_time.py", "simulate/world.py",
-)  # fmt: skip
+    "spec.py",
+    "merge",
+    "orchestrator/core/rounds",
+    "orchestrator/core/job",
+    "orchestrator/core/members",
+    "workers/member/versions/adoption.py",
+    "workers/member/learner.py",
+    "workers/member/steps",
+    "orchestrator/planning",
+    "engines/optimizer",
+    "simulate/merge_time.py",
+    "simulate/world.py",
+)
 
 
 @cache

@@ -81,6 +81,7 @@ _UNEQUAL = (1.0, 0.6, 0.3)
 
 #: The launches of `all` by job, Mbit/s and the workers' speeds, each with its least speed-up.
 TARGETS = {
+    ("trl-sft", 1000, _FOUR): 3.4,
     ("trl-sft", 100, _FOUR): 3.5,
     ("trl-sft", 100, _UNEQUAL): 1.7,
     ("trl-sft", 100, _EIGHT): 6.0,
@@ -90,7 +91,8 @@ TARGETS = {
 
 #: The README's rows, in words for a first reading.
 EXAMPLES = {
-    ("trl-sft", 100, _FOUR): "a LoRA with `trl sft`, on four equal machines",
+    ("trl-sft", 1000, _FOUR): "a LoRA with `trl sft`, on four equal machines in lockstep",
+    ("trl-sft", 100, _FOUR): "the same with local steps",
     ("trl-sft", 100, _EIGHT): "the same on eight",
     ("trl-sft", 100, _UNEQUAL): "the same on three, with speeds of 1, 0.6 and 0.3",
     ("trl-sft-cpu", 100, _TWO): "the same without sleeps, on two cores instead of one",
@@ -99,6 +101,7 @@ EXAMPLES = {
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
 STRETCHES = {
+    ("trl-sft", 1000, 4): 2.5,
     ("trl-sft", 100, 3): 1.25,
     ("trl-sft", 100, 4): 2.5,
     ("trl-sft", 100, 8): 5.0,

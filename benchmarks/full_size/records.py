@@ -14,7 +14,7 @@ from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.replay import journal
 from anabranch.orchestrator.replay.decisions import replay_decisions
-from anabranch.orchestrator.reporting import tape
+from anabranch.orchestrator.reporting import event_log
 from benchmarks.full_size.results import Row
 from benchmarks.full_size.script.reports import Reader
 
@@ -32,7 +32,7 @@ def run_directory(folder: Path, machine: str) -> Path:
 
 def keep_host_files(run: Path, kept: Path) -> None:
     """Make hard links, which follow all later writes."""
-    for file in (*run.glob(tape.FILE_NAME), *segments(run / journal.FOLDER)):
+    for file in (*run.glob(event_log.FILE_NAME), *segments(run / journal.FOLDER)):
         link = kept / file.relative_to(run)
         link.parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError, FileNotFoundError):
@@ -80,7 +80,7 @@ def _whole_downloads(reader: Reader, digests: set[str]) -> int:
 
 
 def health(kept: Path, readers: Mapping[str, Reader]) -> Row:
-    events = list(tape.events_in(kept))
+    events = list(event_log.events_in(kept))
     if not any(event["kind"] == "joined" for event in events):
         raise RuntimeError("the host's event log shows no worker, so their health is unknown")
     observer = _Observer()

@@ -20,9 +20,21 @@ _HEADLINE = ["job", "Mbit/s", "workers", "training", "reported", "whole command"
 _EXAMPLES = ["job", "Mbit/s", "training", "whole command", "training with DDP", *_LOSSES]
 _HOSTS = ["job", "Mbit/s", "workers", "CPU seconds", "cores at the real pace", "memory, MB"]
 _DETAILS = [
-    "job", "Mbit/s", "workers", "commit", "seconds", "whole command", "shares, %", "host on", "its link, MB out / in",
-    "its CPU, s", "its memory, MB", "the run's cores", "all cores busy, %", "incidents",
-]  # fmt: skip
+    "job",
+    "Mbit/s",
+    "workers",
+    "commit",
+    "seconds",
+    "whole command",
+    "shares, %",
+    "host on",
+    "its link, MB out / in",
+    "its CPU, s",
+    "its memory, MB",
+    "the run's cores",
+    "all cores busy, %",
+    "incidents",
+]
 _LEGEND = (
     "A bold figure misses its target, or the range of the seeds alone. DDP is extrapolated from a few steps. "
     "With ≈, the time alone is calculated from another number of epochs, or from the padding."

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import huggingface_hub
+
 from benchmarks.full_size.cases import Case
 from benchmarks.full_size.results import Row
 
@@ -56,6 +58,8 @@ def _splits(case: Case, data: Path) -> dict[str, list[dict[str, str]]]:
 
 
 def write_data(project: Path, case: Case, data: Path) -> None:
+    """Write the problems, and put the model into the Hub's cache, since the machines have no way to the Hub."""
+    huggingface_hub.snapshot_download(MODEL)
     (project / "problems").mkdir(parents=True)
     for name, rows in _splits(case, data).items():
         (project / f"problems/{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))

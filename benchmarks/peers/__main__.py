@@ -89,7 +89,7 @@ def cycle_seconds(hosts: list[Host], rounds: int, settings: dict[str, str]) -> f
 
         def merged_at() -> list[float]:
             time.sleep(2)  # Reading the event log takes CPU time from the run.
-            times = [event["time"] for event in run.tape("merged") for _ in event["weights"]]
+            times = [event["time"] for event in run.event_log("merged") for _ in event["weights"]]
             return times if len(times) > 2 * rounds * per_cycle else []
 
         times = live.until(merged_at, "the warm-up and the measured cycles are over")

@@ -150,4 +150,4 @@ def draw(seed: int) -> Scenario:
     rates = [random.choice(RATES_MBIT)] * count
     if random.random() < 0.5:
         rates = [random.choice(RATES_MBIT) for _ in rates]
-    return Scenario(seed, job, tuple(map(Machine, speeds, rates)))
+    return Scenario(seed, job, tuple(map(Machine, speeds, rates, strict=True)))

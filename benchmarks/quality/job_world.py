@@ -51,7 +51,7 @@ class JobWorld(World):
         request, ask = JobRequest(recipe, sizes.capacity), partial(self._ask, worker)
         feed = DataFeed(1, FINGERPRINT, 0, worker.ledger, ask, request, lambda: self.now)
         chooser = StepChooser(feed, sizes, lambda: self.status, lambda: worker.incarnation)
-        chooser.boosts = self.spec.job.rate_boost and trainer.can_boost
+        chooser.boosts = trainer.can_boost
         trainer.chooser = chooser
         self.sharing[name] = Sharing(chooser, trainer.train, seconds)
         self._beat(worker)

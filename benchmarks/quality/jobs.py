@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -19,7 +20,7 @@ from torch.utils.data import DataLoader
 from anabranch._util.shuffle import Indices
 from anabranch.engines.job_worker.token_weights import TokenWeights
 from anabranch.engines.optimizer.fixed_scaling import can_boost
-from anabranch.engines.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
+from anabranch.engines.optimizer.response import response_of, summarize
 from anabranch.engines.optimizer.scaling import Scaling, noise_of, shortened_warmup
 from anabranch.engines.optimizer.step import BatchPart, OptimizerStep
 from anabranch.engines.splitting import choose_splitting
@@ -70,7 +71,7 @@ class Script:
             seed=trial.seed,
             averaged=spec.measures_rates,
             plain=spec.measures_rates,
-            response=summarize([response], RESPONSE_SCHEMA) if spec.measures_rates else "",
+            response=summarize([response]) if spec.measures_rates else "",
         )
 
     @property
@@ -90,11 +91,7 @@ class Script:
             self._step.begin(BatchPart(size, self.recipe.batch, boost * warmup, factors))
         for group in self._optimizer.param_groups:
             group["lr"] = self._rate * max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))
-        loss, tokens = self._workload.loss(self.model, chosen)
-        weight = 1.0
-        if self.recipe.plain:
-            weight = self._tokens.weigh(tokens, positions.size, int(positions[0]), self.recipe.batch)
-        (weight * loss).backward()
+        tokens, loss = self.compute_gradients(chosen, positions)
         if self._workload.max_norm:
             torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._workload.max_norm)
         self._optimizer.step()
@@ -103,12 +100,22 @@ class Script:
             self.chooser.sizes.noise = noise_of([self._scaling])
             if self._step.whole_step_reason:
                 self.chooser.sizes.keep_steps_whole()
+        return tokens, loss
+
+    def compute_gradients(self, examples: Sequence[Any], positions: Indices) -> tuple[int, float]:
+        """Return the examples' tokens and their mean loss."""
+        loss, tokens = self._workload.loss(self.model, examples)
+        weight = 1.0
+        if self.recipe.plain:
+            weight = self._tokens.weigh(tokens, positions.size, int(positions[0]), self.recipe.batch)
+        (weight * loss).backward()
         return tokens, float(loss.detach())
 
 
-def alone(workload: Workload, trial: Trial, steps: int) -> Trained:
+def alone(workload: Workload, trial: Trial, steps: int, kind: Callable[..., Script] = Script) -> Trained:
+    """Make the recipe's own steps. Another `kind` of script may compute their gradients in another way."""
     with ExitStack() as stack:
-        script, batch = Script(workload, trial, steps, workload.dataset(steps), stack), workload.batch
+        script, batch = kind(workload, trial, steps, workload.dataset(steps), stack), workload.batch
         began = time.process_time()
         for step in range(steps):
             script.train(np.arange(step * batch, (step + 1) * batch), step / steps)

@@ -63,9 +63,15 @@ def run(slower: int, inner_steps: int, fragments: int, workers: Mapping[str, Any
         raise AssertionError(f"the token ledger does not balance: {world.notes[:3]}")
     fast, slow = (round(world.share_of(worker), 4) for worker in world.workers)
     return {
-        "slower": slower, "H": inner_steps, "P": fragments, **workers, "merged_share": slow,
-        "fast_merged_share": fast, "rounds_share": round(sum(rounds) / max(1, len(rounds)), 4), "rounds": len(rounds),
-    }  # fmt: skip
+        "slower": slower,
+        "H": inner_steps,
+        "P": fragments,
+        **workers,
+        "merged_share": slow,
+        "fast_merged_share": fast,
+        "rounds_share": round(sum(rounds) / max(1, len(rounds)), 4),
+        "rounds": len(rounds),
+    }
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

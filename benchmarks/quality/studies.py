@@ -180,9 +180,18 @@ def networks() -> Comparison:
 STUDIES: dict[str, Comparison | Drift | Rates | Staleness] = {
     study.__name__: study()
     for study in (
-        drift, rates, skew, poisoning, rules, truncation, momentum, settings,
-        fleets, networks, staleness,
+        drift,
+        rates,
+        skew,
+        poisoning,
+        rules,
+        truncation,
+        momentum,
+        settings,
+        fleets,
+        networks,
+        staleness,
     )
-}  # fmt: skip
+}
 #: The others are only printed.
 PUBLISHED = ("drift", "rates", "skew", "networks", "staleness")

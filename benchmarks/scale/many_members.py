@@ -67,9 +67,9 @@ def measure(primaries: int, mergers: int, members: int) -> dict[str, Any]:
         try:
             live.until(lambda: _merges(run), "half of them were merged at once", JOIN_S, [term])
             pids = [int(own.read_text().split()[0]) for own in logs]  # the first that each log says
-            before, spent, began = len(run.tape("merged")), _spent(pids, cluster.nodes), time.monotonic()
+            before, spent, began = len(run.event_log("merged")), _spent(pids, cluster.nodes), time.monotonic()
             live.until(lambda: _merges(run) >= before + MERGES, "they were merged again", JOIN_S, [term])
-            merged, lasted = run.tape("merged")[before:], time.monotonic() - began
+            merged, lasted = run.event_log("merged")[before:], time.monotonic() - began
             each = [after - first for after, first in zip(_spent(pids, cluster.nodes), spent, strict=True)]
         finally:
             live.end([*played, term, *merge])
@@ -87,8 +87,8 @@ def measure(primaries: int, mergers: int, members: int) -> dict[str, Any]:
 
 
 def _merges(run: live.Live) -> int:
-    time.sleep(1.0)  # the tape is long
-    return len(run.tape("merged"))
+    time.sleep(1.0)  # the event log is long
+    return len(run.event_log("merged"))
 
 
 def _spent(pids: Sequence[int], nodes: Sequence[Node]) -> list[float]:

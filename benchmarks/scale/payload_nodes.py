@@ -73,14 +73,14 @@ def measure(primaries: int, mergers: int, parameters: int, seconds: float) -> di
         merge = [live.start(["anabranch", "merger", url], own) for own in logs[1:]]
         run = live.Live(url, Path(folder), term.pid)
         try:
-            live.until(lambda: len(run.tape("merged")) >= 3 * FRAGMENTS, "every fragment was merged", by=[term])
+            live.until(lambda: len(run.event_log("merged")) >= 3 * FRAGMENTS, "every fragment was merged", by=[term])
             pids = [int(own.read_text().split()[0]) for own in logs]  # the first that each log says
-            began, before, held, resident = time.monotonic(), len(run.tape("merged")), [], []
+            began, before, held, resident = time.monotonic(), len(run.event_log("merged")), [], []
             while time.monotonic() - began < seconds:
                 held.append([used - least for used, least in zip(_used(cluster), empty, strict=True)])
                 resident.append([resident_bytes(pid) for pid in pids])
                 time.sleep(LOOK_S)
-            merged, lasted = run.tape("merged")[before:], time.monotonic() - began
+            merged, lasted = run.event_log("merged")[before:], time.monotonic() - began
         finally:
             live.end([members, term, *merge])
     leader, *each = [round(statistics.mean(process) / 1e6) for process in zip(*resident, strict=True)]

@@ -18,7 +18,6 @@ from typing import Any
 
 import aiohttp
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.admin import operate
 from anabranch.queue.client.url import RunUrl
@@ -36,10 +35,14 @@ LAST_S = 60.0  # for answers after the last request
 SCALES = {"code": (0.015, 0.04), "conv": (0.05, 0.05)}  # of the trace's prompts and answers: what a core can do
 WIDTH = 896  # of the model: 58 million parameters, so that synchronizing is felt
 RUN: dict[str, Any] = {
-    "task.options.layers": 6, "task.options.batch": 1, "rounds.fragments": 4,
+    "task.options.layers": 6,
+    "task.options.batch": 1,
+    "rounds.fragments": 4,
     "task.options.context": 8,  # short steps: a long one delays requests as a synchronization does
-    "merge.matrix": "average", "merge.embedding": "average", "serving.every_s": EVERY_S,
-}  # fmt: skip
+    "merge.matrix": "average",
+    "merge.embedding": "average",
+    "serving.every_s": EVERY_S,
+}
 
 
 @dataclass(frozen=True)
@@ -165,15 +168,20 @@ class Beside:
             raise RuntimeError("the worker was taken for gone and joined again: nothing else may run on this machine")
         merged = sum(run_after["rounds"][how] - run["rounds"][how] for how in ("all arrived", "grace expired"))
         return Seen(
-            first_s, self._windows(clock, clock + took_s), took_s,
-            box_after["processed"] - box["processed"], merged / RUN["rounds.fragments"],
+            first_s,
+            self._windows(clock, clock + took_s),
+            took_s,
+            box_after["processed"] - box["processed"],
+            merged / RUN["rounds.fragments"],
             2 * (box_after["bytes_sent"] - box["bytes_sent"]),
-        )  # fmt: skip
+        )
 
     def _windows(self, since: float, until: float) -> list[tuple[float, float]]:
-        """Between being recalled and being deferred again, as the tape has it; all the time if nobody is deferred."""
+        """Between being recalled and being deferred again, as logged; all the time if nobody is deferred."""
         assert self._live is not None
-        events = sorted((e["time"], e["kind"]) for kind in ("recalled", "deferred") for e in self._live.tape(kind))
+        events = sorted(
+            (e["time"], e["kind"]) for kind in ("recalled", "deferred") for e in self._live.event_log(kind)
+        )
         found, began = [], since if not events or events[-1][1] == "recalled" else math.inf
         for at, kind in events:
             if kind == "recalled":
@@ -196,7 +204,7 @@ class Beside:
                 async with http.post(f"{self._address}/generate", json=said) as answer:
                     return float((await answer.json())["first_s"])
 
-            async with compat.timeout(seconds + LAST_S):
+            async with asyncio.timeout(seconds + LAST_S):
                 answers = await asyncio.gather(*map(one, requests))
             await asyncio.sleep(start_at + seconds - time.monotonic())
             return answers

@@ -41,8 +41,15 @@ RESULTS = DOCS / "results" / "serving.json"
 NOTES = Path(__file__).with_name("README.md")
 SAID = ("tier", "trace", "policy", "block", "violations_pct", "sync_violations_pct", "syncs_per_min")
 FIGURES = (
-    "violations_pct", "sync_violations_pct", "p50_ms", "p95_ms", "p99_ms", "tokens", "syncs_per_min", "bytes_per_min",
-)  # fmt: skip
+    "violations_pct",
+    "sync_violations_pct",
+    "p50_ms",
+    "p95_ms",
+    "p99_ms",
+    "tokens",
+    "syncs_per_min",
+    "bytes_per_min",
+)
 POLICIES = ("no training", "no sync", "always", "fixed", "gate", "random", "workload-aware", "schedule")
 MAIN = ("no sync", "random", "workload-aware")  # what tier 2 compares
 
@@ -78,10 +85,20 @@ def load(trace: str) -> list[InferenceRequest]:
 
 
 def row(
-    tier: int, trace: str, policy: str, block: int, first_s: Sequence[float], calm: Sequence[float],
-    objective_s: float, *, tokens: int, syncs: float, moved: float, seconds: float,
+    tier: int,
+    trace: str,
+    policy: str,
+    block: int,
+    first_s: Sequence[float],
+    calm: Sequence[float],
+    objective_s: float,
+    *,
+    tokens: int,
+    syncs: float,
+    moved: float,
+    seconds: float,
     felt: Sequence[bool] | None = None,
-) -> Row:  # fmt: skip
+) -> Row:
     """`calm`: what the same requests take where the worker trains and never synchronizes. `felt`: which of them can
     have noticed a synchronization; by as much as the others changed, the machine itself did."""
     late, without = (np.asarray(taken) > objective_s for taken in (first_s, calm))
@@ -91,13 +108,21 @@ def row(
         because = met * (because - because[~met].mean())
     p50, p95, p99 = (1000 * float(value) for value in np.percentile(first_s, [50, 95, 99]))
     return {
-        "tier": tier, "trace": trace, "policy": policy, "block": block, "requests": len(first_s),
+        "tier": tier,
+        "trace": trace,
+        "policy": policy,
+        "block": block,
+        "requests": len(first_s),
         "violations_pct": round(100 * float(late.mean()), 3),
         "sync_violations_pct": round(100 * float(because.mean()), 3),
-        "p50_ms": round(p50, 1), "p95_ms": round(p95, 1), "p99_ms": round(p99, 1), "tokens": tokens,
-        "syncs_per_min": round(60 * syncs / seconds, 3), "bytes_per_min": round(60 * moved / seconds),
+        "p50_ms": round(p50, 1),
+        "p95_ms": round(p95, 1),
+        "p99_ms": round(p99, 1),
+        "tokens": tokens,
+        "syncs_per_min": round(60 * syncs / seconds, 3),
+        "bytes_per_min": round(60 * moved / seconds),
         "objective_ms": round(1000 * objective_s, 1),
-    }  # fmt: skip
+    }
 
 
 # --- tier 1 -----------------------------------------------------------------------------------------------
@@ -197,10 +222,18 @@ def tier_1(trace: str, seeds: Sequence[int], policies: Sequence[str], done: Call
         for block, taken in _blocks(played.first_token_s).items():
             syncs = sum(int(at / BLOCK_S) == block for at in played.merges) / FRAGMENTS
             yield row(
-                1, trace, policy, block, taken, without[block], objective_s,
-                tokens=round(played.tokens * BLOCK_S / HOUR_S), syncs=syncs, seconds=BLOCK_S,
+                1,
+                trace,
+                policy,
+                block,
+                taken,
+                without[block],
+                objective_s,
+                tokens=round(played.tokens * BLOCK_S / HOUR_S),
+                syncs=syncs,
+                seconds=BLOCK_S,
                 moved=syncs * 2 * FRAGMENTS * MOVE_S * LINE,
-            )  # fmt: skip
+            )
 
     for policy in policies:
         if done(tier=1, trace=trace, policy=policy):
@@ -281,9 +314,19 @@ def _row_of(
 ) -> Row:
     felt = [any(begun <= r.at <= over + FELT_S for begun, over in seen.windows) for r in requests]
     return row(
-        2, trace, policy, block, seen.first_s, calm.first_s, objective_s, felt=felt,
-        tokens=seen.tokens, syncs=seen.synchronizations, moved=seen.bytes_moved, seconds=seen.seconds,
-    )  # fmt: skip
+        2,
+        trace,
+        policy,
+        block,
+        seen.first_s,
+        calm.first_s,
+        objective_s,
+        felt=felt,
+        tokens=seen.tokens,
+        syncs=seen.synchronizations,
+        moved=seen.bytes_moved,
+        seconds=seen.seconds,
+    )
 
 
 # --- what they say ----------------------------------------------------------------------------------------

@@ -47,10 +47,12 @@ class Gpt:
         torch.manual_seed(0)
         self.embedding = torch.randn(VOCABULARY, WIDTH) * 0.02
         self.layers = [
-            [torch.randn(rows, columns) * 0.02 for rows, columns in
-             ((3 * WIDTH, WIDTH), (WIDTH, WIDTH), (4 * WIDTH, WIDTH), (WIDTH, 4 * WIDTH))]
+            [
+                torch.randn(rows, columns) * 0.02
+                for rows, columns in ((3 * WIDTH, WIDTH), (WIDTH, WIDTH), (4 * WIDTH, WIDTH), (WIDTH, 4 * WIDTH))
+            ]
             for _ in range(LAYERS)
-        ]  # fmt: skip
+        ]
         self.cache = torch.zeros(LAYERS, 2, slots, HEADS, CONTEXT, WIDTH // HEADS)
 
     def forward(self, tokens: torch.Tensor, slots: torch.Tensor, lengths: torch.Tensor) -> torch.Tensor:

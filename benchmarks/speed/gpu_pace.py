@@ -55,9 +55,9 @@ def measure(case: Case, settings: dict[str, str] | None = None) -> dict[str, flo
             live.until(lambda: "only checkpoints" in (run.directory / "log").read_text(), "the budget applies", 300)
         began, before = time.time(), usage(run.pid)
         time.sleep(case.seconds)
-        live.until(lambda: any(event["time"] > began for event in run.tape("merged")), "a fragment is merged")
+        live.until(lambda: any(event["time"] > began for event in run.event_log("merged")), "a fragment is merged")
         ended, after = time.time(), usage(run.pid)
-        merges = [event for event in run.tape("merged") if began < event["time"] <= ended]
+        merges = [event for event in run.event_log("merged") if began < event["time"] <= ended]
         steps = [tuple(map(float, line.split())) for line in log.read_text().splitlines()]
     seconds, cycles = ended - began, len(merges) / RunSpec().rounds.fragments
     return {

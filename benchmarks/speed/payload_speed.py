@@ -14,7 +14,6 @@ from typing import Any
 
 import numpy as np
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
@@ -44,7 +43,7 @@ def rows(quick: bool) -> Iterator[Row]:
         there = live.start(["benchmarks.speed.payload_speed", "there", url, str(port), str(size)])
         stack.callback(live.end, [there])
         plain = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
-        with compat.Runner(loop_factory=_loop) as runner:
+        with asyncio.Runner(loop_factory=_loop) as runner:
             redis = connect(RunUrl.parse(url), name="here")
             blobs, back = RedisBlobs(redis, Keys("bench")), np.empty(size, np.uint8).data
 
@@ -62,9 +61,12 @@ def rows(quick: bool) -> Iterator[Row]:
             runner.run(redis.aclose())
     speeds = {way: 2 * size / 1e9 / taken for way, taken in seconds.items()}
     yield ratio(
-        f"payload of {size >> 20} MB round trip", speeds["redis"] / speeds["relay"], "relay of plain sockets",
-        f"{speeds['redis']:.2f} of {speeds['relay']:.2f} GB/s", least=0.5,
-    )  # fmt: skip
+        f"payload of {size >> 20} MB round trip",
+        speeds["redis"] / speeds["relay"],
+        "relay of plain sockets",
+        f"{speeds['redis']:.2f} of {speeds['relay']:.2f} GB/s",
+        least=0.5,
+    )
 
 
 def _loop() -> asyncio.AbstractEventLoop:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import subprocess
 import sys
@@ -15,7 +16,6 @@ from pathlib import Path
 
 import uvloop
 
-from anabranch._util import compat
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
@@ -39,7 +39,7 @@ def measure(folder: Path, mebibytes: int) -> Row:
     direct, data = RunUrl.parse(url), memoryview(os.urandom(mebibytes << 20))
     routes = {"direct": direct, "tunnel": direct.published(f"http://{direct.hosts[0][0]}:{page}", direct.cert)}
     clients = {name: connect(route.beside(payloads), name=name) for name, route in routes.items()}
-    with compat.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
 
         def once(blobs: RedisBlobs) -> None:
             runner.run(_round_trip(blobs, data))

@@ -13,7 +13,7 @@ from redis import Redis as SyncRedis
 from redis.asyncio import Redis
 
 from anabranch.admin import operate
-from anabranch.admin.operate import LEFT_OVER, command, curves, obeyed, operator, remove, runs, status, tape
+from anabranch.admin.operate import LEFT_OVER, command, curves, event_log, obeyed, operator, remove, runs, status
 from anabranch.errors import CheckpointError, MemberRefused, ServerUnreachable, SpecError, UsageError
 from anabranch.orchestrator.core.status import findings as troubles
 from anabranch.orchestrator.reporting.history import RUN, RunHistory
@@ -43,32 +43,32 @@ async def test_a_run_that_is_not_there_is_said_to_be_so(run_url: str, run_name: 
     assert not shown["leader"]
 
 
-async def test_the_tape_ends_though_there_is_always_more_of_it(run_url: str, run_name: str) -> None:
+async def test_the_event_log_ends_though_there_is_always_more_of_it(run_url: str, run_name: str) -> None:
     await finish(run_url, run_name)
     async with operator(RunUrl.parse(run_url)) as redis:
-        stream = Keys(run_name).tape
+        stream = Keys(run_name).event_log
         there = await redis.xlen(stream)
         [(_, newest)] = await redis.xrevrange(stream, count=1)
         seen = 0
-        async for _ in tape(RunUrl.parse(run_url)):
+        async for _ in event_log(RunUrl.parse(run_url)):
             await redis.xadd(stream, newest)
             seen += 1
             assert seen <= there
 
 
-async def test_whoever_follows_the_tape_waits_at_the_server(run_url: str, run_name: str) -> None:
+async def test_whoever_follows_the_event_log_waits_at_the_server(run_url: str, run_name: str) -> None:
     """And does not ask it again and again."""
     async with bench(run_url, make_spec(run_name)) as run:
 
         async def follow() -> None:
-            async for _ in tape(run.url, follow=True):
+            async for _ in event_log(run.url, follow=True):
                 pass
 
         async def waits() -> bool:
             clients: Any = await run.redis.client_list()
             return any(client["name"] == "anabranch-operator" and "b" in client["flags"] for client in clients)
 
-        following = asyncio.create_task(follow(), name="follow the tape")
+        following = asyncio.create_task(follow(), name="follow the event log")
         try:
             await wait_until(waits, "it waits")
         finally:
@@ -128,7 +128,7 @@ async def test_status_is_what_the_leader_stored(run_url: str, run_name: str) -> 
     async with operator(url) as redis:
         await redis.set(keys.spec, RunRecord(make_spec(run_name, merge={"matrix": "radial"}), None, 1, "0.9").pack())
         await redis.hset(keys.state, STATUS_FIELD, pack(picture))
-        await redis.xadd(keys.tape, {"e": pack(event)})
+        await redis.xadd(keys.event_log, {"e": pack(event)})
         await redis.set(keys.lease, "somebody")
         whole = {"release": "0.9", "schema": 1, **picture, "leader": True, "ledger": [], "events": [event]}
         assert await status(url) == whole
@@ -159,7 +159,7 @@ async def test_a_command_for_a_run_that_begins_at_once_is_left_for_it(run_url: s
     with pytest.raises(UsageError, match="no run"):
         await command(url, "pause")
     with pytest.raises(UsageError, match="no run"):
-        [event async for event in tape(url)]
+        [event async for event in event_log(url)]
     async with operator(url) as redis:
         await command(url, "pause", begun=False)
         assert await redis.xlen(Keys(run_name).control) == 1
@@ -188,9 +188,9 @@ async def test_a_member_is_drained_dropped_and_admitted(run_url: str, run_name: 
         await obeyed(url, "drain", said.append, key="a")
         await run.tasks["a"]
         assert (await run.parted("a"))["lost"] == 0, "its last work counts"
-        assert (await run.taped("gone"))[0]["reason"] == "a left: drained (by command line)"
+        assert (await run.logged_events("gone"))[0]["reason"] == "a left: drained (by command line)"
         run.add("a")
-        await wait_until(lambda: len(run.tape("joined")) == 3, "it may come back")
+        await wait_until(lambda: len(run.event_log("joined")) == 3, "it may come back")
         with pytest.raises(MemberRefused, match=r"an operator dropped it \(by command line\)"):
             await asyncio.gather(obeyed(url, "drop", said.append, key="b"), dropped)
         with pytest.raises(UsageError, match="admit: no member named 'a'; choose one of b"):
@@ -208,13 +208,13 @@ async def test_a_change_is_checked_against_the_runs_definition(run_url: str, run
     ) as run:
         with pytest.raises(SpecError, match="fragments = 16"):
             await command(url, "set", key="rounds.inner_steps", value=8)
-        assert not run.tape("set")
+        assert not run.event_log("set")
 
 
 async def test_what_the_leader_refuses_is_an_error(run_url: str, run_name: str) -> None:
     async with bench(run_url, make_spec(run_name)) as run:
         identity = await send_command(run.redis, run.keys, "set", key="rounds.quorum", value=0)
-        assert (await run.taped("refused"))[0]["command"] == identity
+        assert (await run.logged_events("refused"))[0]["command"] == identity
 
 
 @pytest.mark.parametrize("action", ["stop", "pause", "checkpoint"])
@@ -314,9 +314,13 @@ async def test_a_run_that_is_over_is_removed_and_nothing_else(run_url: str, run_
         assert shown["tokens"] > 0
         assert listed[run_name].pop("bytes") > 1000
         assert listed[run_name] == {
-            "run": run_name, "phase": "stopped", "leader": False, "live": shown["live"], "tokens": shown["tokens"],
+            "run": run_name,
+            "phase": "stopped",
+            "leader": False,
+            "live": shown["live"],
+            "tokens": shown["tokens"],
             "parameters": shown["parameters"],
-        }  # fmt: skip
+        }
         said = list[str]()
         said.append(await remove(url, said.append))
         stands = r"stopped, [\d,]+ tokens merged, [\d.]+ MB in \d+ keys; its newest checkpoint is (.+)"
@@ -477,7 +481,7 @@ async def test_a_removal_that_was_cut_off_can_be_repeated(
     await finish(run_url, run_name)
 
     async def cut_off(redis: Redis, keys: Keys) -> None:
-        await redis.unlink(keys.tape, keys.ledger)
+        await redis.unlink(keys.event_log, keys.ledger)
         raise ConnectionResetError
 
     with monkeypatch.context() as patched:
@@ -500,7 +504,7 @@ async def test_an_event_that_cannot_be_read_is_left_out(run_url: str, run_name: 
     async with operator(url) as redis:
         there = (await status(url))["events"]
         for entry in ({"e": b"\xc1"}, {"e": b"\x07"}, {"other": b"x"}):
-            await redis.xadd(Keys(run_name).tape, entry)
+            await redis.xadd(Keys(run_name).event_log, entry)
         shown = (await status(url))["events"]
         assert shown == there[-len(shown) :] != []
-        assert [event async for event in tape(url)][-1] == there[-1]
+        assert [event async for event in event_log(url)][-1] == there[-1]

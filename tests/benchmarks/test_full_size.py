@@ -20,10 +20,19 @@ from benchmarks.quality.same_model.comparison import Result, distance
 
 RESNET = Case("launch", "resnet", JOBS["resnet"].epochs, mbit=20, speeds=(1.0,) * 4)
 HEALTHY = {
-    "status": 0, "command_s": 450.0, "host_on": "m1", "host_sent_mb": 50.0, "host_received_mb": 40.0,
-    "host_cpu_s": 30.0, "host_peak_mb": 250, "own_cores": 0.5, "cores_busy": 0.3, "hung": [], "push_mode": [],
+    "status": 0,
+    "command_s": 450.0,
+    "host_on": "m1",
+    "host_sent_mb": 50.0,
+    "host_received_mb": 40.0,
+    "host_cpu_s": 30.0,
+    "host_peak_mb": 250,
+    "own_cores": 0.5,
+    "cores_busy": 0.3,
+    "hung": [],
+    "push_mode": [],
     "workers": {name: {"status": 0, "starts": 1, "share": 0.5} for name in ("m1", "m2")},
-}  # fmt: skip
+}
 
 
 def row(case, **measured):

@@ -10,7 +10,7 @@ import torch
 from anabranch.engines.optimizer.step_norm import StepNorm
 from anabranch.merge.average import MergeRules
 from benchmarks.quality.same_model import comparison, report, runs
-from benchmarks.quality.same_model.__main__ import PAGES, RESULTS
+from benchmarks.quality.same_model.__main__ import LOCKSTEP_RESULTS, PAGES, RESULTS
 from benchmarks.quality.same_model.fine_tunings import RareClass
 from benchmarks.quality.workloads import Folders
 
@@ -38,6 +38,19 @@ def test_the_page_shows_all_recorded_runs():
     records = json.loads(RESULTS.read_text())
     assert len(records) == len(runs.JOBS) * len(runs.FLEETS) * len(runs.SEEDS)
     assert all(table in PAGES[name].read_text() for name, table in report.tables(records).items())
+
+
+def test_the_page_shows_the_runs_in_lockstep():
+    records = json.loads(LOCKSTEP_RESULTS.read_text())
+    assert all(table in PAGES[name].read_text() for name, table in report.lockstep_tables(records).items())
+
+
+@pytest.mark.parametrize(("loss", "prediction", "share"), [(2.0, 0.0, 0.0), (1.95, 0.0, 0.5), (2.0, 0.2, 2.0)])
+def test_the_tolerances_move_to_the_run_with_the_same_seed(loss, prediction, share):
+    own = result(2.0)
+    tolerances = comparison.centered_on(own, {"training loss": (0.9, 1.1), "distance": (0.0, 0.01)})
+    figures = comparison.figures_of(result(loss, prediction), [own])
+    assert comparison.used_share(figures, tolerances) == pytest.approx(share, abs=1e-5)
 
 
 def misses_on_four_workers(job, alone):

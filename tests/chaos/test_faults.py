@@ -95,19 +95,34 @@ def test_a_storm_is_summed_up(tmp_path: Path) -> None:
     found = summary(calm, storm)
     away = [Away(10.0, 11.0, lost=True)] * 3 + [Away(50.0, 60.0, lost=True), Away(20.0, 28.0, lost=False)]
     expected = {
-        "seed": 5, "workers": 3, "minutes": 1.0, "faults_per_hour": 60.0,
-        "faults": [vars(fault) for fault in storm.faults], "away": away,
-        "goodput": 90.0, "goodput_fault_free": 96.0, "participation_mean": 75.0, "live_mean": 3.0,
-        "rounds_committed": 10, "rounds_committed_fault_free": 20,
-        "tokens_merged": 4000, "tokens_merged_fault_free": 8000,
-        "kills": 4, "kills_recovered": 3, "recovery_s": {"median": 3.0, "p90": 9.0}, "longest_without_merge_s": 25.0,
-        "ledger_balanced": True, "loss": 2.5, "loss_fault_free": 1.5,
+        "seed": 5,
+        "workers": 3,
+        "minutes": 1.0,
+        "faults_per_hour": 60.0,
+        "faults": [vars(fault) for fault in storm.faults],
+        "away": away,
+        "goodput": 90.0,
+        "goodput_fault_free": 96.0,
+        "participation_mean": 75.0,
+        "live_mean": 3.0,
+        "rounds_committed": 10,
+        "rounds_committed_fault_free": 20,
+        "tokens_merged": 4000,
+        "tokens_merged_fault_free": 8000,
+        "kills": 4,
+        "kills_recovered": 3,
+        "recovery_s": {"median": 3.0, "p90": 9.0},
+        "longest_without_merge_s": 25.0,
+        "ledger_balanced": True,
+        "loss": 2.5,
+        "loss_fault_free": 1.5,
         "baselines": {
-            "barrier": {"goodput": 100 * rigid(away, 60.0)}, "elastic": {"goodput": 100 * elastic(away, 3, 60.0)},
+            "barrier": {"goodput": 100 * rigid(away, 60.0)},
+            "elastic": {"goodput": 100 * elastic(away, 3, 60.0)},
         },
         "samples": [vars(sample) for sample in storm.samples],
         "samples_fault_free": [vars(sample) for sample in calm.samples],
-    }  # fmt: skip
+    }
     assert found == expected
     baselines = {"barrier": {"goodput": 17.4}, "elastic": {"goodput": 80.6}}
     assert describe({**found, "baselines": baselines}) == (
@@ -131,9 +146,11 @@ async def test_a_killed_worker_is_back_when_work_of_its_successor_is_merged(
     other = {"name": "w0", "incarnation": 4, "applied": 70.0, "steps": 7, "loss": 2.0}
     after = {**before, "incarnation": 6, "applied": 0.0, "steps": 0, "loss": None}
     shown = {
-        "tokens": 900, "live": 2, "participating": 1,
+        "tokens": 900,
+        "live": 2,
+        "participating": 1,
         "rounds": {"all arrived": 4, "grace expired": 2, "abandoned": 9},
-    }  # fmt: skip
+    }
     storm.shown = {"members": [before, other]}
     storm.deaths = [Death(1, 0.5, storm._incarnation(1))]
     for now, members in enumerate(([before, other], [after, other], [{**after, "applied": 1.0}, other]), 1):
@@ -301,9 +318,13 @@ async def test_a_storm_from_beginning_to_end(tmp_path: Path, monkeypatch: pytest
     with pytest.raises(AnabranchError, match="over"):
         await storm.run()
     assert done == [
-        tmp_path / "storm" / "data", "everybody_takes_part", "inject_faults", "recover",
-        ["synchronizer", "w0", "w1", "w2"], "the server ends",
-    ]  # fmt: skip
+        tmp_path / "storm" / "data",
+        "everybody_takes_part",
+        "inject_faults",
+        "recover",
+        ["synchronizer", "w0", "w1", "w2"],
+        "the server ends",
+    ]
     assert list(storm.lines) == [1]
     assert storm.url == RunUrl.parse("redis://127.0.0.1:7000/0?run=chaos")
 

@@ -9,7 +9,7 @@ import stat
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -220,7 +220,7 @@ def test_incomplete_uploads_are_abandoned_after_a_day(monkeypatch: pytest.Monkey
     left, later = put(place, "a", "b"), put(place, MANIFEST)
     assert not place.abandoned(left, later)
     stamps: dict[str, datetime] = {}
-    now = datetime.now(timezone.utc)
+    now = datetime.now(UTC)
 
     def modified(system: MemoryFileSystem, path: str) -> datetime:
         return stamps.get(path.rpartition("/")[2], now)
@@ -332,7 +332,7 @@ def test_the_folder_above_and_below(tmp_path: Path) -> None:
 
 
 def test_a_password_is_in_no_location(tmp_path: Path) -> None:
-    """Which the log, the tape and the status page have."""
+    """Which the log, the event log and the status page have."""
     place = open_place("memory://me:secret@nas/runs")
     name = put(place, MANIFEST)
     assert place.names() == [name]

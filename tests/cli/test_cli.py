@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import inspect
 import json
 import os
 import re
@@ -27,7 +26,6 @@ from redis.exceptions import ResponseError
 from typer.testing import CliRunner
 
 from anabranch import cli
-from anabranch._util.compat import BaseExceptionGroup
 from anabranch._version import VERSION
 from anabranch.admin import operate
 from anabranch.cli import common
@@ -75,8 +73,11 @@ def test_it_can_be_run_as_a_module() -> None:
 def test_a_terminal_that_lacks_a_character_gets_the_rest() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "anabranch", "report", "--help"],
-        capture_output=True, check=True, timeout=PATIENCE_S, env={**os.environ, "PYTHONIOENCODING": "latin-1"},
-    )  # fmt: skip
+        capture_output=True,
+        check=True,
+        timeout=PATIENCE_S,
+        env={**os.environ, "PYTHONIOENCODING": "latin-1"},
+    )
     assert b"RUN?" in done.stdout
 
 
@@ -94,8 +95,8 @@ def test_without_a_word_it_explains_itself() -> None:
 def test_the_commands_are_those_we_know() -> None:
     known = (
         "acl admit attach calibrate chaos checkpoint checkpoints demo doctor drain drop evaluator events export "
-        "gpu-check hours invitations invite jobs launch merger orchestrator pause preview remove replay report "
-        "restore resume revoke runs sample scrub set share simulate status stop synchronizer tape up url "
+        "gpu-check hours invitations invite jobs launch merger pause preview remove replay report "
+        "restore resume revoke runs sample set share simulate status stop synchronizer up url "
         "worker workers"
     )
     assert known.split() == COMMANDS
@@ -115,17 +116,10 @@ def test_every_option_and_argument_has_a_help_text() -> None:
         assert [parameter.name for parameter in command.params if not parameter.help] == [], command.name
 
 
-@pytest.mark.parametrize(("alias", "command"), [("events", "tape"), ("synchronizer", "orchestrator")])
-def test_an_alias_runs_the_same_command(alias: str, command: str) -> None:
-    commands = typer.main.get_command(cli.app).commands
-    assert inspect.unwrap(commands[alias].callback) is inspect.unwrap(commands[command].callback)
-    assert invoke(alias, "--help").split("Arguments:")[1] == invoke(command, "--help").split("Arguments:")[1]
-
-
 # --- settings ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("command", ["up", "orchestrator"])
+@pytest.mark.parametrize("command", ["up", "synchronizer"])
 def test_print_config_shows_what_is_in_force(command: str, tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     file.write_text("[rounds]\nquorum = 3\ninner_steps = 48\n")
@@ -139,7 +133,7 @@ def test_print_config_shows_what_is_in_force(command: str, tmp_path: Path) -> No
 
 def test_print_config_without_anything_prints_the_defaults(tmp_path: Path) -> None:
     printed = tmp_path / "run.toml"
-    printed.write_text(invoke("orchestrator", "--print-config"))
+    printed.write_text(invoke("synchronizer", "--print-config"))
     assert load_spec(printed, environment={}) == RunSpec()
 
 
@@ -200,7 +194,7 @@ def test_ctrl_c_is_no_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
     assert capsys.readouterr() == ("", "")
 
 
-@pytest.mark.parametrize("command", ["worker", "evaluator", "status", "stop", "pause", "orchestrator"])
+@pytest.mark.parametrize("command", ["worker", "evaluator", "status", "stop", "pause", "synchronizer"])
 def test_a_wrong_url_is_one_line(failing: Fail, command: str) -> None:
     assert "scheme 'http' is not redis" in failing(command, "http://host/0")
 
@@ -234,7 +228,7 @@ def test_a_run_is_removed_once_somebody_says_so(
 def test_no_url_at_all_is_one_line(failing: Fail, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("ANABRANCH_URL", raising=False)
     monkeypatch.chdir(tmp_path)
-    assert "no run URL: give redis" in failing("orchestrator")
+    assert "no run URL: give redis" in failing("synchronizer")
 
 
 def test_a_run_directory_stands_for_its_url(
@@ -259,8 +253,14 @@ def test_the_usual_options_come_first_and_the_others_in_groups() -> None:
     assert "Training alongside inference" in titles
     usual = shown.split("\nOptions:")[1].split("\n\n")[0]
     assert re.findall(r"^  (--\S+)", usual, re.MULTILINE) == [
-        "--name", "--label", "--device", "--duty", "--batch", "--data", "--help",
-    ]  # fmt: skip
+        "--name",
+        "--label",
+        "--device",
+        "--duty",
+        "--batch",
+        "--data",
+        "--help",
+    ]
 
 
 def test_the_url_alone_is_for_scripts(nobody: str, tmp_path: Path) -> None:
@@ -301,7 +301,7 @@ def test_a_run_that_up_keeps_and_does_not_run_is_said_to_have_stopped(
     monkeypatch.chdir(tmp_path)
     (Path("my runs") / "data").mkdir(parents=True)
     Path("my runs", "url").write_text(nobody + "\n")
-    for words in (("status", "my runs"), ("pause", "my runs"), ("tape", "--follow", "my runs")):
+    for words in (("status", "my runs"), ("pause", "my runs"), ("events", "--follow", "my runs")):
         said = failing(*words)
         assert re.search(r"stopped at \d{4}-\d\d-\d\d \d\d:\d\d; `anabranch up --dir 'my runs'` continues it$", said)
 
@@ -375,8 +375,11 @@ def test_without_a_terminal_watching_prints_a_line_at_a_time(monkeypatch: pytest
 def test_with_debug_an_error_has_its_traceback(monkeypatch: pytest.MonkeyPatch, nobody: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "anabranch", "--debug", "status", nobody],
-        capture_output=True, text=True, check=False, timeout=PATIENCE_S,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
     assert done.returncode == 1
     assert "Traceback" in done.stderr
 
@@ -394,9 +397,7 @@ def test_lines_for_log_collectors_are_json(capsys: pytest.CaptureFixture[str]) -
     line, failure = map(json.loads, done.stderr.splitlines())
     assert failure["traceback"].endswith("ValueError: why")
     assert line.pop("time") > 0
-    assert line == {
-        "level": "warning", "logger": "x", "message": "é left", "run": "mine", "member": "é", "round": 3
-    }  # fmt: skip
+    assert line == {"level": "warning", "logger": "x", "message": "é left", "run": "mine", "member": "é", "round": 3}
 
 
 def test_a_wrong_password_is_one_line(failing: Fail, server_factory: ServerFactory) -> None:
@@ -418,7 +419,7 @@ def test_a_wrong_password_is_one_line(failing: Fail, server_factory: ServerFacto
     ],
 )
 def test_a_setting_that_cannot_be_is_one_line(failing: Fail, words: list[str], expected: str, nobody: str) -> None:
-    assert expected in failing("orchestrator", nobody, *words, "--no-page")
+    assert expected in failing("synchronizer", nobody, *words, "--no-page")
 
 
 def test_a_setting_that_cannot_change_is_one_line(failing: Fail, nobody: str) -> None:
@@ -478,17 +479,17 @@ def test_paths_and_units_are_read_alike_in_all_options(monkeypatch, tmp_path):
         where: Annotated[list[Path], typer.Argument()],
         folder: Annotated[Path, typer.Option()] = Path("~/x"),
         drain_s: Annotated[float, typer.Option(min=1.0)] = 10.0,
-        tape_mb: Annotated[int, typer.Option(min=0)] = 5,
+        event_log_mb: Annotated[int, typer.Option(min=0)] = 5,
     ) -> None:
         seen.update(locals())
 
     monkeypatch.setenv("HOME", str(tmp_path))
-    typed = CliRunner().invoke(app, ["~/a", "b", "--folder=~/runs", "--drain-s", "5 min", "--tape-mb=2GB"])
+    typed = CliRunner().invoke(app, ["~/a", "b", "--folder=~/runs", "--drain-s", "5 min", "--event-log-mb=2GB"])
     assert typed.exit_code == 0, typed.output
     assert seen["where"] == [tmp_path / "a", Path("b")]
-    assert (seen["folder"], seen["drain_s"], seen["tape_mb"]) == (tmp_path / "runs", 300.0, 2000)
+    assert (seen["folder"], seen["drain_s"], seen["event_log_mb"]) == (tmp_path / "runs", 300.0, 2000)
     assert "'10 ms' is below 1" in CliRunner().invoke(app, ["a", "--drain-s=10 ms"]).output
-    assert "expected a size" in CliRunner().invoke(app, ["a", "--tape-mb=big"]).output
+    assert "expected a size" in CliRunner().invoke(app, ["a", "--event-log-mb=big"]).output
 
 
 def test_what_a_machine_says_of_the_task_is_passed_on() -> None:

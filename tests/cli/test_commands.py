@@ -124,22 +124,68 @@ def test_worker(stand_in, ending):
         stand_in("anabranch.workers.spot.watch"),
     )
     everything(
-        "worker", URL, "--name=box", "--label=A100", "--device=cpu", "--threads=3", "--duty=0.5", "--task=synthetic",
-        "--batch=auto", "--offload-base", "--own-data", "--warm-start", "--max-upload=20Mbit",
-        "--max-download=30Mbit", "--model=m", "--data=d", "--column=c", "--lora", "--drain-s=4min", "--spot=gcp=http://127.0.0.1:0",
-        "--on-notice=bye", "--diary=diaries", "--serving=http://127.0.0.1:0/m", "--serving-metrics=tgi",
-        "--dtype=float16", "--4bit", "--gradient-checkpointing", "--micro-batch-tokens=512",
-        "--slo-s=0.5", "--yield", "--metrics-port=9000", "--metrics-host=127.0.0.2", besides=["--pressure-file"],
-    )  # fmt: skip
+        "worker",
+        URL,
+        "--name=box",
+        "--label=A100",
+        "--device=cpu",
+        "--threads=3",
+        "--duty=0.5",
+        "--task=synthetic",
+        "--batch=auto",
+        "--offload-base",
+        "--own-data",
+        "--warm-start",
+        "--max-upload=20Mbit",
+        "--max-download=30Mbit",
+        "--model=m",
+        "--data=d",
+        "--column=c",
+        "--lora",
+        "--drain-s=4min",
+        "--spot=gcp=http://127.0.0.1:0",
+        "--on-notice=bye",
+        "--diary=diaries",
+        "--serving=http://127.0.0.1:0/m",
+        "--serving-metrics=tgi",
+        "--dtype=float16",
+        "--4bit",
+        "--gradient-checkpointing",
+        "--micro-batch-tokens=512",
+        "--slo-s=0.5",
+        "--yield",
+        "--metrics-port=9000",
+        "--metrics-host=127.0.0.2",
+        besides=["--pressure-file"],
+    )
     [(where, options, end)] = ran
     assert where == WHERE.limited("20Mbit", "30Mbit")
     assert options == MemberOptions(
-        name="box", label="A100", device="cpu", threads=3, duty=0.5, task="synthetic", batch="auto",
-        offload_base=True, warm_start=True, own_data=True, diary=Path("diaries"),
-        task_options={"model": "m", "data": "d", "column": "c", "lora": True, "dtype": "float16",
-                      "load_in_4bit": True, "gradient_checkpointing": True, "micro_batch_tokens": 512},
-        serving=Source("http://127.0.0.1:0/m", "tgi", 0.5, yields=True), metrics_host="127.0.0.2", metrics_port=9000,
-    )  # fmt: skip
+        name="box",
+        label="A100",
+        device="cpu",
+        threads=3,
+        duty=0.5,
+        task="synthetic",
+        batch="auto",
+        offload_base=True,
+        warm_start=True,
+        own_data=True,
+        trace=Path("diaries"),
+        task_options={
+            "model": "m",
+            "data": "d",
+            "column": "c",
+            "lora": True,
+            "dtype": "float16",
+            "load_in_4bit": True,
+            "gradient_checkpointing": True,
+            "micro_batch_tokens": 512,
+        },
+        serving=Source("http://127.0.0.1:0/m", "tgi", 0.5, yields=True),
+        metrics_host="127.0.0.2",
+        metrics_port=9000,
+    )
     assert ending == [(240.0, "bye")]
     assert watched == [("gcp=http://127.0.0.1:0", end.ask)]
 
@@ -157,33 +203,81 @@ def test_worker_on_a_machine_that_says_how_busy_it_is(stand_in, ending):
 def test_evaluator(stand_in, ending):
     ran = stand_in("anabranch.frontends.task_runner.run.run_evaluator")
     everything(
-        "evaluator", URL, "--name=eval", "--label=home", "--device=cpu", "--threads=3", "--every-s=7", "--task=hf",
-        "--model=m", "--data=d", "--column=c", "--no-lora", "--prompt=def", "--samples=s.jsonl", "--temperature=0.5",
-        "--drain-s=7", "--dtype=float32", "--no-4bit",
-    )  # fmt: skip
+        "evaluator",
+        URL,
+        "--name=eval",
+        "--label=home",
+        "--device=cpu",
+        "--threads=3",
+        "--every-s=7",
+        "--task=hf",
+        "--model=m",
+        "--data=d",
+        "--column=c",
+        "--no-lora",
+        "--prompt=def",
+        "--samples=s.jsonl",
+        "--temperature=0.5",
+        "--drain-s=7",
+        "--dtype=float32",
+        "--no-4bit",
+    )
     [(where, options, _)] = ran
     assert where == WHERE
     assert options == MemberOptions(
-        name="eval", label="home", device="cpu", threads=3, every_s=7.0, task="hf", prompt="def",
-        samples=Path("s.jsonl"), temperature=0.5,
-        task_options={"model": "m", "data": "d", "column": "c", "lora": False, "dtype": "float32",
-                      "load_in_4bit": False},
-    )  # fmt: skip
+        name="eval",
+        label="home",
+        device="cpu",
+        threads=3,
+        every_s=7.0,
+        task="hf",
+        prompt="def",
+        samples=Path("s.jsonl"),
+        temperature=0.5,
+        task_options={
+            "model": "m",
+            "data": "d",
+            "column": "c",
+            "lora": False,
+            "dtype": "float32",
+            "load_in_4bit": False,
+        },
+    )
     assert ending == [(7.0, None)]
 
 
 # --- commands that begin a run ------------------------------------------------------------------------------
 
 LEADS = [
-    "--page-host=127.0.0.2", "--page-port=8001", "--page-name=a", "--page-name=b", "--price-per-hour=1.5",
-    "--init=w.safetensors", "--checkpoints=s3://bucket/run", "--payloads=7001", "--drain-s=7", "--journal-mb=1",
-    "--tape-mb=2", "--archive-mb=3", "--alert-url=http://127.0.0.1:0", "--sink=tensorboard:logs",
+    "--page-host=127.0.0.2",
+    "--page-port=8001",
+    "--page-name=a",
+    "--page-name=b",
+    "--price-per-hour=1.5",
+    "--init=w.safetensors",
+    "--checkpoints=s3://bucket/run",
+    "--payloads=7001",
+    "--drain-s=7",
+    "--journal-mb=1",
+    "--tape-mb=2",
+    "--archive-mb=3",
+    "--alert-url=http://127.0.0.1:0",
+    "--sink=tensorboard:logs",
     "--sink=wandb:mine",
-]  # fmt: skip
+]
 LED = LeadOptions(
-    PageOptions("127.0.0.2", 8001, None, ("a", "b"), 1.5), Path("w.safetensors"), "s3://bucket/run", "7001", "", 7.0,
-    1, 2, 3, "http://127.0.0.1:0", ("tensorboard:logs", "wandb:mine"),
-)  # fmt: skip
+    PageOptions("127.0.0.2", 8001, None, ("a", "b"), 1.5),
+    Path("w.safetensors"),
+    "s3://bucket/run",
+    "7001",
+    "",
+    7.0,
+    1,
+    2,
+    3,
+    "http://127.0.0.1:0",
+    ("tensorboard:logs", "wandb:mine"),
+)
 SETTINGS = ["--spec=run.toml", "--set=rounds.quorum=3"]
 
 
@@ -207,9 +301,12 @@ def running(ends, dead=None):
         synchronizer=SimpleNamespace(
             stopped=stopped, has_stored=True, known=known, loaded=known, checkpoints=None, core=None
         ),
-        url=URL, task=asyncio.Future(), page="http://page",
-        supervisor=supervisor, server=SimpleNamespace(log_tail=lambda: "out of memory"),
-    )  # fmt: skip
+        url=URL,
+        task=asyncio.Future(),
+        page="http://page",
+        supervisor=supervisor,
+        server=SimpleNamespace(log_tail=lambda: "out of memory"),
+    )
 
 
 def test_up(monkeypatch, stand_in, spec, caplog):
@@ -284,16 +381,16 @@ def test_orchestrator(monkeypatch, stand_in, spec):
 
     monkeypatch.setattr("anabranch.host.up.lead", lead)
     begun = stand_in("anabranch.host.run_setup.definition.unless_begun", later())
-    said = everything("orchestrator", URL, "--dir=here", "--page", *SETTINGS, *LEADS, besides=["--print-config"])
+    said = everything("synchronizer", URL, "--dir=here", "--page", *SETTINGS, *LEADS, besides=["--print-config"])
     assert said.out == "status page: http://page\n"
     mine = spec.model_copy(update={"name": "mine"})
     assert asked.pop() == (WHERE, mine, "here", LED)
     assert Path("here/url").read_text().strip() == URL
     assert not begun
-    typed("orchestrator", URL, "--sink=tensorboard:~/logs")
+    typed("synchronizer", URL, "--sink=tensorboard:~/logs")
     assert asked.pop()[3].sinks == (f"tensorboard:{Path('~/logs').expanduser()}",)
     begun.clear()
-    typed("orchestrator", URL, "--no-page")
+    typed("synchronizer", URL, "--no-page")
     assert asked.pop() == (WHERE, None, None, LeadOptions(None, drain_s=10.0))
     assert begun == [(WHERE, parse_spec({"name": "mine"}))]
 
@@ -306,10 +403,17 @@ def test_merger(monkeypatch, stand_in):
 
 def test_demo(stand_in):
     found = {
-        "rounds": {"all arrived": 5}, "goodput": 0.9, "page": {"answers": 3, "failures": 1}, "seconds": 30.0,
-        "heldout_loss_start": 5.6, "heldout_loss_end": 1.7, "workers": [], "bytes_sent": 7, "checkpoint": "1",
+        "rounds": {"all arrived": 5},
+        "goodput": 0.9,
+        "page": {"answers": 3, "failures": 1},
+        "seconds": 30.0,
+        "heldout_loss_start": 5.6,
+        "heldout_loss_end": 1.7,
+        "workers": [],
+        "bytes_sent": 7,
+        "checkpoint": "1",
         "ended": {},
-    }  # fmt: skip
+    }
     made = stand_in("anabranch.commands.demo.run.Demo", SimpleNamespace(run=later(lambda: found)))
     fetched = stand_in("anabranch.commands.demo.adapter.fetch", ["fetching it"])
     Path("m").mkdir()
@@ -329,10 +433,23 @@ def test_demo(stand_in):
 # --- commands that look at a run, and change it ----------------------------------------------------------------
 
 HERE = {
-    "name": "box", "label": "", "role": "worker", "condition": "live", "gone": None, "complaint": None, "loss": 2.5,
-    "heldout_loss": None, "steps": 12, "step_s": 0.25, "processed": 100.0, "applied": 90.0, "lately": None,
-    "behind": 0, "network": None, "serving": None,
-}  # fmt: skip
+    "name": "box",
+    "label": "",
+    "role": "worker",
+    "condition": "live",
+    "gone": None,
+    "complaint": None,
+    "loss": 2.5,
+    "heldout_loss": None,
+    "steps": 12,
+    "step_s": 0.25,
+    "processed": 100.0,
+    "applied": 90.0,
+    "lately": None,
+    "behind": 0,
+    "network": None,
+    "serving": None,
+}
 BAD = {**HERE, "name": "slow", "condition": "stuck", "complaint": "slow is stuck"}
 GONE = {**HERE, "name": "away", "gone": "away: no heartbeat for 3.0 s"}
 
@@ -380,9 +497,14 @@ def test_status_is_watched_through_an_outage(as_json, monkeypatch):
         "12:00:00  ! Redis does not answer; the last known status is shown; the run resumes automatically when the "
     )
     assert lines == [
-        "12:00:00  training", measures, "12:00:00  training", "12:00:00  Redis does not answer",
-        f"{silent}server recovers", "12:00:00  training", measures,
-    ]  # fmt: skip
+        "12:00:00  training",
+        measures,
+        "12:00:00  training",
+        "12:00:00  Redis does not answer",
+        f"{silent}server recovers",
+        "12:00:00  training",
+        measures,
+    ]
     assert slept == [1.0] * 4
 
 
@@ -432,7 +554,7 @@ def test_runs(stand_in):
     stand_in("anabranch.admin.operate.runs", later(lambda url: [run] if url == WHERE else []))
     assert json.loads(everything("runs", URL, "--json").out) == [run]
     assert "mine  paused" in typed("runs", URL).out
-    assert typed("runs", f"{URL}s").out == "no run on this server; start one with: anabranch orchestrator URL\n"
+    assert typed("runs", f"{URL}s").out == "no run on this server; start one with: anabranch synchronizer URL\n"
 
 
 def test_doctor(stand_in):
@@ -502,8 +624,9 @@ def test_invitations(stand_in):
     said = everything("invite", "--name=ada", f"--url={URL}", "--expires=2h")
     assert said.out == joins == typed("invite", "--name=ada", URL).out
     assert said.err.splitlines() == [
-        "note: it forgets", "note: ada is invited until it is revoked; `anabranch revoke` withdraws the invitation"
-    ]  # fmt: skip
+        "note: it forgets",
+        "note: ada is invited until it is revoked; `anabranch revoke` withdraws the invitation",
+    ]
     assert made == [(WHERE, "ada", 7200.0), (WHERE, "ada", None)]
 
     own = "rediss://:secret@127.0.0.1:0/0?ssl_certfile=c&ssl_keyfile=k&run=mine"
@@ -569,9 +692,15 @@ def test_simulate(monkeypatch, stand_in, spec):
         stand_in(f"anabranch.commands.simulate.{name}", (FOUND, TABLE)) for name in ("chips", "day", "sweep")
     )
     words = [
-        "--chips=64", "--mtbf-hours=100", "--slice-chips=4", "--parameters=2e9", "--step-s=3", "--link=20Gbit",
-        "--seed=5", *SETTINGS,
-    ]  # fmt: skip
+        "--chips=64",
+        "--mtbf-hours=100",
+        "--slice-chips=4",
+        "--parameters=2e9",
+        "--step-s=3",
+        "--link=20Gbit",
+        "--seed=5",
+        *SETTINGS,
+    ]
     said = everything("simulate", *words, "--json", besides=["--table", "--workers", "--sweep"])
     assert json.loads(said.out) == FOUND
     assert of_chips == [(Fleet(64, 100.0, 4, 2e9, 3.0, 20.0), 5)]
@@ -622,37 +751,37 @@ EVENTS = [
 
 
 @pytest.mark.parametrize("of", ["folder", "server"])
-def test_tape(of, stand_in):
+def test_event_log(of, stand_in):
     async def from_server(url, follow):
         for event in EVENTS:
             yield event
 
-    asked, where = stand_in("anabranch.admin.operate.tape", from_server), URL
+    asked, where = stand_in("anabranch.admin.operate.event_log", from_server), URL
     if of == "folder":
         Path("run").mkdir()
         Path("run/tape.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in EVENTS))
         where = "run"
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(1.0))
-    assert typed("tape", where).out == f"{at}  joined         box joined\n"
-    assert len(typed("tape", where, "--all").out.splitlines()) == 2
-    assert list(map(json.loads, typed("tape", where, "--json").out.splitlines())) == EVENTS
-    assert typed("tape", where, "--out=t.csv").out == "2 events written to t.csv\n"
+    assert typed("events", where).out == f"{at}  joined         box joined\n"
+    assert len(typed("events", where, "--all").out.splitlines()) == 2
+    assert list(map(json.loads, typed("events", where, "--json").out.splitlines())) == EVENTS
+    assert typed("events", where, "--out=t.csv").out == "2 events written to t.csv\n"
     assert Path("t.csv").read_text().splitlines() == [
         "id,time,kind,reason,name,incarnation,round,fragment,version,tokens,details",
         '1,1.0,joined,box joined,box,,,,,,"{""speed"": 5}"',
         "2,2.0,merged,all arrived,,,,,,,",
     ]
-    assert "--out and --follow" in typed("tape", where, "--out=t.csv", "--follow", status=2).error
+    assert "--out and --follow" in typed("events", where, "--out=t.csv", "--follow", status=2).error
     assert asked == ([] if of == "folder" else 4 * [(WHERE, {"follow": False})])
-    typed("tape", URL, "--follow")
+    typed("events", URL, "--follow")
     assert asked[-1] == (WHERE, {"follow": True})
 
     async def until_ctrl_c(url, follow):
         yield EVENTS[0]
         raise KeyboardInterrupt
 
-    stand_in("anabranch.admin.operate.tape", until_ctrl_c)
-    assert typed("tape", URL, "--follow").out == f"{at}  joined         box joined\n"
+    stand_in("anabranch.admin.operate.event_log", until_ctrl_c)
+    assert typed("events", URL, "--follow").out == f"{at}  joined         box joined\n"
 
 
 def test_report(stand_in):
@@ -663,12 +792,20 @@ def test_report(stand_in):
 
 
 REPLAYED = {
-    "decisions": ("orchestrator.replay.decisions.replay_decisions", 2, Replayed(events=5000, decisions=7),
-                  "1: 5,000 events, 7 decisions so far"),
+    "decisions": (
+        "orchestrator.replay.decisions.replay_decisions",
+        2,
+        Replayed(events=5000, decisions=7),
+        "1: 5,000 events, 7 decisions so far",
+    ),
     "merges": ("orchestrator.replay.archive.replay_merges", 2, Remerged(merges=7), "1: 7 merges so far"),
-    "train": ("frontends.task_runner.retrain.retrain", 4, Retrained(steps=5000, contributions=7),
-              "1: 5,000 steps, 7 contributions so far"),
-}  # fmt: skip
+    "train": (
+        "frontends.task_runner.retrain.retrain",
+        4,
+        Retrained(steps=5000, contributions=7),
+        "1: 5,000 steps, 7 contributions so far",
+    ),
+}
 
 
 @pytest.mark.parametrize("kind", REPLAYED)

@@ -14,7 +14,7 @@ def test_hub_names_and_paths_survive_on_windows():
     assert options == {"model": "owner/name", "data": "C:/data/a.csv"}
 
 
-@pytest.mark.parametrize("command", ["up", "demo", "chaos", "orchestrator", "synchronizer", "merger", "attach"])
+@pytest.mark.parametrize("command", ["up", "demo", "chaos", "synchronizer", "merger", "attach"])
 def test_hosting_commands_point_to_wsl(command, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("anabranch._util.system.IS_WINDOWS", True)

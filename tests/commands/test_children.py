@@ -49,6 +49,12 @@ def test_who_does_not_end_when_asked_is_ended_by_force():
     done = []
     end([child("a", ["stays", "ends"]), child("b", ["ends"])])
     assert done == [
-        "a is asked", "b is asked", "a is waited for", "a is killed", "a is waited for", "a has no more to read",
-        "b is waited for", "b has no more to read",
-    ]  # fmt: skip
+        "a is asked",
+        "b is asked",
+        "a is waited for",
+        "a is killed",
+        "a is waited for",
+        "a has no more to read",
+        "b is waited for",
+        "b has no more to read",
+    ]

@@ -32,9 +32,12 @@ from tests.conftest import ServerFactory
 from tests.support.harness import bench, make_spec
 
 HEALTHY = {
-    "redis_version": "7.4.0", "maxmemory_policy": "noeviction", "aof_enabled": 1, "aof_last_write_status": "ok",
+    "redis_version": "7.4.0",
+    "maxmemory_policy": "noeviction",
+    "aof_enabled": 1,
+    "aof_last_write_status": "ok",
     "maxmemory": 10**9,
-}  # fmt: skip
+}
 
 
 async def examined(url: RunUrl, **options: Any) -> dict[str, Check]:
@@ -67,7 +70,8 @@ def test_the_host_of_a_real_launch_needs_no_more_than_the_estimate():
     assert len(rows) >= 3
     for row in rows:
         case = RunSpec(), 19_537_920, len(row["workers"])  # the parameters of its adapter
-        said = memory_needed(*case) + doctor.merging_needed(*case) + doctor.PROCESS_BYTES
+        server = memory_needed(*case, is_lockstep=row["case"]["mbit"] >= 1000)
+        said = server + doctor.merging_needed(*case) + doctor.PROCESS_BYTES
         assert said / 3 < 1e6 * row["host_peak_mb"] < said, row["case"]
 
 
@@ -266,14 +270,23 @@ class Server(Line):
         (1, CommandRefused("no"), (None, "CONFIG is not permitted", f"{NO_COVER} has to be no, and {NO_REPLICAS} 0")),
         (1, {NO_COVER: "no"}, (None, "CONFIG is not permitted", f"{NO_COVER} has to be no, and {NO_REPLICAS} 0")),
         (1, {NO_COVER: "no", NO_REPLICAS: "0"}, (True, "a replica takes over", "")),
-        (1, {NO_COVER: "yes", NO_REPLICAS: "0"},
-         (False, f"{NO_COVER} is yes: every run stalls", f"CONFIG SET {NO_COVER} no on every node")),
-        (1, {NO_COVER: "no", NO_REPLICAS: "2"},
-         (False, f"{NO_REPLICAS} is 2: after a fail-over", f"CONFIG SET {NO_REPLICAS} 0 on every node")),
-        (1, {NO_COVER: "yes", NO_REPLICAS: "2"},
-         (False, f"is down; {NO_REPLICAS} is 2", f"CONFIG SET {NO_COVER} no {NO_REPLICAS} 0 on every node")),
+        (
+            1,
+            {NO_COVER: "yes", NO_REPLICAS: "0"},
+            (False, f"{NO_COVER} is yes: every run stalls", f"CONFIG SET {NO_COVER} no on every node"),
+        ),
+        (
+            1,
+            {NO_COVER: "no", NO_REPLICAS: "2"},
+            (False, f"{NO_REPLICAS} is 2: after a fail-over", f"CONFIG SET {NO_REPLICAS} 0 on every node"),
+        ),
+        (
+            1,
+            {NO_COVER: "yes", NO_REPLICAS: "2"},
+            (False, f"is down; {NO_REPLICAS} is 2", f"CONFIG SET {NO_COVER} no {NO_REPLICAS} 0 on every node"),
+        ),
     ],
-)  # fmt: skip
+)
 async def test_whether_a_run_outlives_a_node(replicas: int, said: Any, found: tuple[bool | None, str, str]) -> None:
     server: Any = Server(says={"config_get": said})
     check = await doctor._cluster(server, {"connected_slaves": replicas})
@@ -339,14 +352,20 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
     server: Any = Server(
         ahead_s=0.25,
         says={
-            "execute_command ACL WHOAMI": "me", "execute_command": b"OK", "config_get": config,
+            "execute_command ACL WHOAMI": "me",
+            "execute_command": b"OK",
+            "config_get": config,
             "info memory": {"maxmemory": 15 * 10**9},
-        }
-    )  # fmt: skip
+        },
+    )
     info: Any = {
-        "valkey_version": "9.1.0", "redis_version": "7.2.4", "executable": "/usr/bin/valkey-server", "aof_enabled": 1,
-        "cluster_enabled": 1, "connected_slaves": 1,
-    }  # fmt: skip
+        "valkey_version": "9.1.0",
+        "redis_version": "7.2.4",
+        "executable": "/usr/bin/valkey-server",
+        "aof_enabled": 1,
+        "cluster_enabled": 1,
+        "connected_slaves": 1,
+    }
     fragments = [SimpleNamespace(size=4 * 10**8), SimpleNamespace(size=6 * 10**8)]
     layout = SimpleNamespace(fragments=fragments, base="bf16")
     record: Any = SimpleNamespace(spec=TWO_BYTES, layout=layout, extra_slots=(3,), payloads="")
@@ -369,9 +388,13 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
 
     clock = SimpleNamespace(perf_counter=lambda: server.now, time=lambda: server.now)
     for name, value in {
-        "operator": operator, "answer": answer, "read_run": read_run, "status": status, "time": clock,
+        "operator": operator,
+        "answer": answer,
+        "read_run": read_run,
+        "status": status,
+        "time": clock,
         "shutil": SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=10**12)),
-    }.items():  # fmt: skip
+    }.items():
         monkeypatch.setattr(doctor, name, value)
 
     async def said(url: str, **options: Any) -> str:

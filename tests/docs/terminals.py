@@ -42,9 +42,14 @@ class Terminals:
         } | PIP_OPTIONS
         with log.open("wb") as out:
             process = subprocess.Popen(
-                f"{self.setup}\nexec env {line}", shell=True, cwd=self.folder, stdout=out, stderr=out,
-                env=environment | {"OMP_NUM_THREADS": "1", "HOME": str(self.folder.parent)}, start_new_session=True,
-            )  # fmt: skip
+                f"{self.setup}\nexec env {line}",
+                shell=True,
+                cwd=self.folder,
+                stdout=out,
+                stderr=out,
+                env=environment | {"OMP_NUM_THREADS": "1", "HOME": str(self.folder.parent)},
+                start_new_session=True,
+            )
         self._stack.enter_context(process)
         self._stack.callback(_kill, process)
         return process, log

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import tomllib
 from functools import cache
 from itertools import takewhile
 from pathlib import Path
@@ -12,7 +13,6 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from anabranch._util.compat import tomllib
 from anabranch.cli import app
 from anabranch.spec import MUTABLE, RunSpec
 from anabranch.workers.tasks.base import Recipe

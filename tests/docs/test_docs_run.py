@@ -30,7 +30,6 @@ from anabranch.queue.client.url import RunUrl
 from benchmarks.common.ports import reserved_port
 from tests.conftest import ServerFactory
 from tests.support.documents import lines_of
-from tests.support.notes import add_note
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked, ForkedWithTrainers, run
 
@@ -58,15 +57,11 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
 }
 GRANTED = {  # document, beginning of a line: what is typed before it, since the text takes it for granted
     ("operating.md", "anabranch stop redis:"): [
-        "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/name --no-page",
+        "anabranch synchronizer redis://host/0?run=NAME --spec run.toml --dir runs/name --no-page",
         "anabranch worker redis://host/0?run=NAME",
     ],
     ("deployment.md", "anabranch doctor"): [
-        "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/name --no-page",
-    ],
-    ("upgrade.md", "anabranch status"): [
-        "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/old --no-page",
-        "anabranch worker redis://host/0?run=NAME",
+        "anabranch synchronizer redis://host/0?run=NAME --spec run.toml --dir runs/name --no-page",
     ],
     ("task-options.md", "anabranch sample runs/own"): ["anabranch checkpoint URL"],
     ("examples/README.md", "anabranch sample"): ["anabranch checkpoint URL"],
@@ -101,7 +96,7 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
     "report": r"^written to report\.html",
 }
 PROGRAMS = {"anabranch": ["-m", "anabranch"], "python": [], "torchrun": ["-m", "torch.distributed.run"]}
-LEADERS = ("up", "orchestrator", "synchronizer")
+LEADERS = ("up", "synchronizer")
 TRAINERS = ("worker", "launch", "python", "torchrun")
 NEEDS_LEADER = ("workers", "drain", "status", "stop", "checkpoint", "set", "worker", "evaluator")
 
@@ -198,8 +193,12 @@ class Story:
         """What a shell makes of the line, with the tests' Python; and the variables set before it."""
         said = subprocess.run(
             ["sh", "-c", f"printf '%s\\0' {line}"],
-            cwd=self.folder, env=self.environment, capture_output=True, text=True, check=True,
-        )  # fmt: skip
+            cwd=self.folder,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            check=True,
+        )
         words, environment = said.stdout.split("\0")[:-1], dict(self.environment)
         while re.match(r"\w+=", words[0]):
             name, _, value = words.pop(0).partition("=")
@@ -213,8 +212,12 @@ class Story:
         with log.open("wb") as out:
             child = _popen(command)(
                 command,
-                cwd=self.folder, env=environment, stdout=out, stderr=subprocess.STDOUT, start_new_session=True,
-            )  # fmt: skip
+                cwd=self.folder,
+                env=environment,
+                stdout=out,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
         return Running(line, verb, child, log)
 
     def ask(self) -> dict[str, Any]:
@@ -281,7 +284,7 @@ class Story:
         try:
             wait_until_sync(does, f"it takes part: {line}", LONG_S)
         except AssertionError as error:
-            add_note(error, one.said()[-3000:])
+            error.add_note(one.said()[-3000:])
             raise
         if verb in ("evaluator", "launch"):  # No later command needs it, and it would keep a core busy.
             one.end()
@@ -361,13 +364,17 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def story_of(stage: Path, folder: Path, servers: ServerFactory) -> Iterator[Story]:
     """A story whose processes are all ended, however it goes."""
     shutil.copytree(stage, folder, symlinks=True)
-    story = Story(folder, servers, {
-        **os.environ,
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}",
-        "OMP_NUM_THREADS": "1",
-        "XDG_CACHE_HOME": str(folder / "cache"),
-    })  # fmt: skip
+    story = Story(
+        folder,
+        servers,
+        {
+            **os.environ,
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}",
+            "OMP_NUM_THREADS": "1",
+            "XDG_CACHE_HOME": str(folder / "cache"),
+        },
+    )
     try:
         yield story
         story.end_all()
@@ -446,10 +453,6 @@ class TestTasks(_Told):
 
 class TestTaskOptions(_Told):
     document = "task-options.md"
-
-
-class TestUpgrade(_Told):
-    document = "upgrade.md"
 
 
 class TestSpeed(_Told):

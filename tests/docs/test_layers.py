@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "anabranch"
-COMMON = {"errors", "_version", "_util", "adapters", "compat", "files", "system", "values", "toml_files"}
+COMMON = {"errors", "_version", "_util", "adapters", "files", "system", "text", "values", "toml_files"}
 ENTRY_POINTS = {"cli", "commands", "chaos", "report", "__main__", "__init__"}
 FORWARDING = "anabranch.workers.integrations"
 

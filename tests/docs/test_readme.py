@@ -43,7 +43,8 @@ def activate_users_environment(terminals, folder):
         if not NOT_THE_USERS.search(entry.name):
             (packages / entry.name).symlink_to(entry)
     (folder / "bin/uv").symlink_to(find_uv_bin())
-    terminals.setup = f"PATH=$HOME/.local/bin:/usr/bin:/bin; . {folder}/bin/activate"
+    pythons = Path(sys._base_executable).resolve().parent  # uv would download one that is new enough.
+    terminals.setup = f"PATH=$HOME/.local/bin:{pythons}:/usr/bin:/bin; . {folder}/bin/activate"
     return packages
 
 

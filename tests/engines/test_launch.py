@@ -8,7 +8,7 @@ import pytest
 from tests.support.training import sharded_trainer
 from tests.support.training.job_scripts import EXAMPLES
 from tests.support.training.launched_workers import LIMIT_S, PATIENT, Workers
-from tests.support.up import up
+from tests.support.up import LOCAL_STEPS, up
 from tests.support.wait import wait_until_sync
 
 
@@ -32,7 +32,7 @@ def workers(tmp_path):
 def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_path, kind):
     workers.forks = kind == "trainer"  # The quick start's test launches a Trainer in a fresh interpreter.
     arguments = {"eval_strategy": "epoch", "dataloader_num_workers": 1} if kind == "trainer" else {}
-    with up(tmp_path / "run", *PATIENT) as run:
+    with up(tmp_path / "run", *PATIENT, *LOCAL_STEPS) as run:  # In lockstep, a joiner may cause a step's repetition.
         workers.together(run.url, "ab", kind, example_s=0.03, arguments=arguments)
         a, b = workers.result("a"), workers.result("b")
         assert run.child.wait(LIMIT_S) == 0

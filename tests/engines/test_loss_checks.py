@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch.engines import loss_checks
-from anabranch.identity.trials.independence import LossTrial
+from anabranch.trials.independence import LossTrial
 from tests.support.training.loss_checks import checks_of
 
 STEP_S, PART = 0.1, 4

@@ -15,7 +15,7 @@ from anabranch.engines.job_worker import memory_guard
 from anabranch.engines.job_worker.memory_guard import FACT, MemoryGuard
 from anabranch.errors import UsageError
 from anabranch.identity.script import Script
-from anabranch.identity.trials.independence import LossTrial
+from anabranch.trials.independence import LossTrial
 from tests.support.training.loss_checks import first_refusal
 from tests.support.training.scripted_run import Facts, ScriptedRun
 
@@ -222,9 +222,21 @@ def unchanged(model, batch, now):
 
 
 OTHERS = [
-    moving_average, codebook, class_centers, counters, growing_cache, average_of_weights, logs, reset_first,
-    scratch_buffer, prior_of_a_distribution, view_of_a_weight, output_buffer, lazy_cache, unchanged,
-]  # fmt: skip
+    moving_average,
+    codebook,
+    class_centers,
+    counters,
+    growing_cache,
+    average_of_weights,
+    logs,
+    reset_first,
+    scratch_buffer,
+    prior_of_a_distribution,
+    view_of_a_weight,
+    output_buffer,
+    lazy_cache,
+    unchanged,
+]
 
 
 def train(model, *, is_second=True, company=True, steps=20, shuffle=False, holds=None, after_step=None):

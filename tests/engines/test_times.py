@@ -23,9 +23,15 @@ def test_all_between_two_steps_is_one_pause():
     times.note_outage(500)
     times.end_step(1)
     assert times.report().model_dump() == {
-        "batches": 44, "elapsed_s": 51, "script_s": 6, "wait_s": 3, "pause_batches": 40,
-        "saved_s": 5, "pauses": 1, "evaluation_s": 11,
-    }  # fmt: skip
+        "batches": 44,
+        "elapsed_s": 51,
+        "script_s": 6,
+        "wait_s": 3,
+        "pause_batches": 40,
+        "saved_s": 5,
+        "pauses": 1,
+        "evaluation_s": 11,
+    }
 
 
 def test_joining_counts_as_elapsed_but_compiling_does_not():
@@ -41,7 +47,7 @@ def test_joining_counts_as_elapsed_but_compiling_does_not():
 
 def test_a_steps_time_leaves_out_its_exchange(monkeypatch):
     now = 0
-    monkeypatch.setattr(step_clock, "clocks", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(step_clock, "time", SimpleNamespace(monotonic=lambda: now))
     clock = step_clock.StepClock([])
     clock.begin(is_compared=False)
     now = 5

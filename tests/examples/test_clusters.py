@@ -15,7 +15,6 @@ import pytest
 
 from tests.support.network.machines import ROOT, address, network
 from tests.support.network.slurm import NODES, Slurm
-from tests.support.notes import add_note
 from tests.support.tools import packages_path, require
 from tests.support.wait import wait_until_sync
 
@@ -45,7 +44,7 @@ def until(condition, what: str, said) -> None:
     try:
         wait_until_sync(condition, what, LONG_S)
     except AssertionError as error:
-        add_note(error, said())
+        error.add_note(said())
         raise
 
 

@@ -42,10 +42,17 @@ async def test_the_loop_learns_and_an_evaluator_measures_and_samples_it(
         with (
             example(str(EXAMPLES / "nanogpt_loop.py"), run_url) as loop,
             process(
-                "evaluator", run_url, "--name", "e", "--every-s", "0.1", "--prompt", "def ",
+                "evaluator",
+                run_url,
+                "--name",
+                "e",
+                "--every-s",
+                "0.1",
+                "--prompt",
+                "def ",
                 environment={"PYTHONPATH": str(EXAMPLES)},
             ) as evaluator,
-        ):  # fmt: skip
+        ):
             await wait_until(lambda: {m.role for m in run.state.members.values()} == {"worker", "evaluator"}, "both")
             await run.reach(15)
             await wait_until(lambda: len(run.state.heldout) >= 3, "it is measured")
@@ -112,8 +119,8 @@ async def test_a_sharded_island_comes_back_after_one_of_its_ranks_has_died(
             try:
                 await run.reach(3)
                 os.kill(ranks_of(island)[-1], signal.SIGKILL)
-                await run.taped("gone")
-                await run.taped("joined", least=2)
+                await run.logged_events("gone")
+                await run.logged_events("joined", least=2)
                 await run.reach(max(run.versions()) + 3)
                 await run.command("stop")
                 assert "tokens merged" in await output(island)

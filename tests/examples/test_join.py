@@ -136,9 +136,12 @@ async def test_a_slurm_task_requeues_before_its_limit_and_loses_nothing(run_url,
         (tmp_path / name).chmod(0o700)
     (tmp_path / "url").write_text(f"{run_url}\n")
     environment = {
-        **os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "ANABRANCH_URL_FILE": str(tmp_path / "url"),
-        "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2",
-    }  # fmt: skip
+        **os.environ,
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+        "ANABRANCH_URL_FILE": str(tmp_path / "url"),
+        "SLURM_ARRAY_JOB_ID": "7",
+        "SLURM_ARRAY_TASK_ID": "2",
+    }
     async with bench(run_url, make_spec(run_name)) as run:
         job = await asyncio.create_subprocess_exec("bash", ROOT / "deploy/slurm.sbatch", env=environment)
         try:

@@ -45,18 +45,28 @@ def api_server(folder: Path) -> Iterator[str]:
     store, peers = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
     commands = [
         [
-            etcd, f"--data-dir={folder}/etcd", f"--listen-client-urls={store}", f"--advertise-client-urls={store}",
-            f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}",
+            etcd,
+            f"--data-dir={folder}/etcd",
+            f"--listen-client-urls={store}",
+            f"--advertise-client-urls={store}",
+            f"--listen-peer-urls={peers}",
+            f"--initial-advertise-peer-urls={peers}",
             f"--initial-cluster=default={peers}",
         ],
         [
-            server, f"--etcd-servers={store}", "--bind-address=127.0.0.1", f"--secure-port={port}",
-            f"--cert-dir={folder}/certificates", f"--token-auth-file={folder}/tokens",
-            "--service-account-issuer=https://kubernetes", f"--service-account-key-file={folder}/key",
-            f"--service-account-signing-key-file={folder}/key", "--service-cluster-ip-range=10.0.0.0/24",
+            server,
+            f"--etcd-servers={store}",
+            "--bind-address=127.0.0.1",
+            f"--secure-port={port}",
+            f"--cert-dir={folder}/certificates",
+            f"--token-auth-file={folder}/tokens",
+            "--service-account-issuer=https://kubernetes",
+            f"--service-account-key-file={folder}/key",
+            f"--service-account-signing-key-file={folder}/key",
+            "--service-cluster-ip-range=10.0.0.0/24",
             "--authorization-mode=AlwaysAllow",
         ],
-    ]  # fmt: skip
+    ]
     with ExitStack() as stack, (folder / "log").open("wb") as log:
         for command in commands:
             stack.enter_context(killed_after(subprocess.Popen(command, stdout=log, stderr=log)))
@@ -78,7 +88,8 @@ def ask(url: str, content: dict[str, Any] | None = None) -> str:
         with urlopen(Request(url, body, headers), timeout=10, context=trusting) as answer:
             return answer.read().decode()
     except HTTPError as error:
-        return f"{error.code}: {error.read().decode()}"
+        with error:
+            return f"{error.code}: {error.read().decode()}"
     except URLError as error:
         return f"{error}"
 
@@ -104,9 +115,12 @@ def test_an_api_server_takes_every_object(tmp_path):
 def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
     server, page, metrics = (str(reserved_port()) for _ in range(3))
     here = {
-        "anabranch-redis:6379": f"127.0.0.1:{server}", "/home/anabranch/runs": str(tmp_path), "0.0.0.0": "127.0.0.1",
-        "8765": page, "9100": metrics,
-    }  # fmt: skip
+        "anabranch-redis:6379": f"127.0.0.1:{server}",
+        "/home/anabranch/runs": str(tmp_path),
+        "0.0.0.0": "127.0.0.1",
+        "8765": page,
+        "9100": metrics,
+    }
     with ExitStack() as stack, (tmp_path / "log").open("wb") as log:
         words, _ = started("StatefulSet anabranch-redis", here)
         redis = [require(redis_server_path(), "redis-server"), *words, "--port", server, "--dir", str(tmp_path)]
@@ -119,7 +133,11 @@ def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
 
             def answers(url: str = f"http://127.0.0.1:{port}{path}") -> bool:
                 try:
-                    return urlopen(url, timeout=3).status == 200
+                    with urlopen(url, timeout=3) as answer:
+                        return answer.status == 200
+                except HTTPError as error:
+                    error.close()
+                    return False
                 except OSError:
                     return False
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from anabranch.hook.options import LaunchOptions
-from tests.support import zygote
+from tests.support import rare_collections, zygote
 from tests.support.training.examples import EXAMPLES, TORCHRUN
 from tests.support.up import up
 
@@ -68,6 +68,7 @@ for step in range(3):
     print("step", step, file=sys.stderr)
 """
     environment = LaunchOptions(str(tmp_path / "started")).environment("")
+    del environment[rare_collections.VARIABLE]  # Triton would report the objects that this leaves at the exit.
     ended = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=LIMIT_S, check=True
     )

@@ -41,7 +41,7 @@ async def test_below_quorum_nothing_is_ever_merged(run_url: str, run_name: str) 
         only = run.workers["only"]
         await wait_until(lambda: only.step > 200, "many rounds would have been due")
         assert run.versions() == [0, 0]
-        assert not run.tape("opened"), "what cannot close is not opened"
+        assert not run.event_log("opened"), "what cannot close is not opened"
 
         async def says_why() -> bool:
             shown = await status(run.url)

@@ -39,7 +39,7 @@ async def test_bits_equal_a_plain_loop_whatever_the_order(run_url: str, run_name
         start = await run.initial_model()
         await run.reach(ROUNDS)
         await run.settle()
-        merges = {(m["fragment"], m["version"]): m for m in run.tape("merged")}
+        merges = {(m["fragment"], m["version"]): m for m in run.event_log("merged")}
         names = {m.incarnation: m.name for m in run.state.members.values()}
         for p, fragment in enumerate(layout.fragments):
             theta, buf, members = start[p], None, PlainMembers(start[p])
@@ -57,7 +57,7 @@ async def test_bits_equal_a_plain_loop_whatever_the_order(run_url: str, run_name
 def _plain_step(
     fragment: Any, merge: dict[str, Any], names: dict[int, str], theta: Float32, buf: Float32 | None, spec: Any
 ) -> tuple[Float32, Float32 | None]:
-    """The algorithm without anything around it: average what the tape says took part, take the outer step."""
+    """The algorithm without anything around it: average what the event log says took part, take the outer step."""
     parts = sorted((names[incarnation], tokens, steps) for incarnation, tokens, steps, _ in merge["weights"])
     deltas = [
         scripted(WORKERS.index(name))(fragment.index, merge["version"] - 1, fragment.size) for name, *_ in parts

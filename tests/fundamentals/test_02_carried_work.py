@@ -66,7 +66,7 @@ class PlainFragment:
 
 
 class PlainRun:
-    """The whole algorithm in one loop: what workers did in their order, and what the tape says was merged."""
+    """The whole algorithm in one loop: what workers did in their order, and what the event log says was merged."""
 
     def __init__(self, layout: Layout, start: list[Float32], spec: RunSpec) -> None:
         self.layout, self.spec = layout, spec
@@ -171,7 +171,7 @@ async def test_bits_equal_a_plain_loop(run_url: str, run_name: str, above: float
         names = {m.incarnation: m.name for m in run.state.members.values()}
         merges = [
             (m["fragment"], m["version"], sorted((names[i], tokens, steps) for i, tokens, steps, _ in m["weights"]))
-            for m in run.tape("merged")
+            for m in run.event_log("merged")
         ]
         plain = PlainRun(layout, start, spec)
         plain.replay({name: list(own.log) for name, own in stores.items()}, merges)

@@ -47,9 +47,9 @@ async def test_bad_member_changes_nothing(
         words = await _attack(attacker, kind)
 
         def reasons() -> list[str]:
-            return [e["reason"] for e in run.synchronizer.tape.recent if e["kind"] in {"rejected", "refused"}]
+            return [e["reason"] for e in run.synchronizer.event_log.recent if e["kind"] in {"rejected", "refused"}]
 
-        await wait_until(lambda: any(words in reason for reason in reasons()), f"{words!r} is on the tape")
+        await wait_until(lambda: any(words in reason for reason in reasons()), f"{words!r} is in the event log")
         assert any(words in record.getMessage() for record in caplog.records), "and in the log"
         for p in range(2):
             np.testing.assert_array_equal(run.theta(p), before[p])
@@ -67,7 +67,7 @@ async def test_oversized_envelope_is_refused_before_decoding(run_url: str, run_n
         await attacker.join()
         await run.send("mallory", b"\xdd" + b"\xff" * (messages.ENVELOPE_LIMIT + 1))
         await wait_until(
-            lambda: any("the limit is 65536" in e["reason"] for e in run.tape("refused")), "the size is named"
+            lambda: any("the limit is 65536" in e["reason"] for e in run.event_log("refused")), "the size is named"
         )
         await run.reach(run.versions()[0] + 2)
 

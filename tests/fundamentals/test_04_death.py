@@ -22,7 +22,7 @@ def lives(run: Bench, name: str) -> list[Member]:
 
 
 def gone(run: Bench, incarnation: int) -> list[dict[str, Any]]:
-    return [event for event in run.tape("gone") if event["incarnation"] == incarnation]
+    return [event for event in run.event_log("gone") if event["incarnation"] == incarnation]
 
 
 def closed(run: Bench, incarnation: int) -> list[Departed]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ast
 import asyncio
 import sys
+import tomllib
 from pathlib import Path
 
-from anabranch._util.compat import tomllib
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.harness import make_spec
@@ -52,9 +52,17 @@ async def test_it_leads_a_run_where_torch_cannot_be_imported(run_url: str, run_n
     spec = tmp_path / "run.toml"
     spec.write_text(make_spec(run_name).to_toml())
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", BLOCKED, "orchestrator", run_url, "--spec", str(spec), "--no-page",
-        "--dir", str(tmp_path / "run"),
-    )  # fmt: skip
+        sys.executable,
+        "-c",
+        BLOCKED,
+        "synchronizer",
+        run_url,
+        "--spec",
+        str(spec),
+        "--no-page",
+        "--dir",
+        str(tmp_path / "run"),
+    )
     worker = SyntheticWorker(RunUrl.parse(run_url), "solo", Pace(step_s=0.003))
     task = asyncio.create_task(worker.run(), name="worker")
     try:

@@ -15,7 +15,7 @@ async def test_a_slow_worker_takes_part(run_url: str, run_name: str) -> None:
         slow = run.add("slow", Pace(step_s=0.2))  # a round opens about every 6 × 0.02 s
         await wait_until(lambda: _called(run, slow.client.incarnation) >= 12, "slow was called")
         called, merged = _called(run, slow.client.incarnation), 0
-        for event in run.tape("merged"):
+        for event in run.event_log("merged"):
             merged += any(weight[0] == slow.client.incarnation for weight in event["weights"])
         # Waiting for its next boundary, it would reach a window of 0.02 s once in ten times.
         assert merged >= called / 2, f"{merged} of {called}"
@@ -24,7 +24,7 @@ async def test_a_slow_worker_takes_part(run_url: str, run_name: str) -> None:
 
 
 def _called(run: Bench, incarnation: int) -> int:
-    return sum(incarnation in event["called"] for event in run.tape("opened"))
+    return sum(incarnation in event["called"] for event in run.event_log("opened"))
 
 
 async def test_with_rebase_no_step_is_too_long(run_url: str, run_name: str) -> None:

@@ -62,7 +62,7 @@ async def test_a_model_of_few_tensors_has_as_many_fragments(run_url: str, run_na
         assert len(run.versions()) == 3
         assert run.state.spec.rounds.fragments == 8, "the definition stays what it was"
         assert run.state.pacing.interval_steps == spec.rounds.inner_steps / 3
-        [born] = await run.taped("born")
+        [born] = await run.logged_events("born")
         assert born["reason"].endswith("(rounds.fragments = 8, but the model has only 3 tensors)")
     async with bench(run_url, spec) as again:
         again.add("again")

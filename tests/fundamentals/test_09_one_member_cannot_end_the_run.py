@@ -31,9 +31,16 @@ async def _beat(attacker: Attacker, **fields: Any) -> None:
     run = attacker.run
     zeros = [0, 0]
     standard: dict[str, Any] = {
-        "incarnation": attacker.incarnation, "steps": 1, "step_s": 0.01, "adopted": [0, 0],
-        "held": zeros, "processed": 0, "discarded": zeros, "pending": zeros, "read": 10**6,
-    }  # fmt: skip
+        "incarnation": attacker.incarnation,
+        "steps": 1,
+        "step_s": 0.01,
+        "adopted": [0, 0],
+        "held": zeros,
+        "processed": 0,
+        "discarded": zeros,
+        "pending": zeros,
+        "read": 10**6,
+    }
     progress = messages.Progress.model_construct(**{**standard, **fields})
     data = messages.encode(progress, run.url.run)
     await run.redis.xadd(run.keys.progress(attacker.name), {"m": data})
@@ -57,11 +64,18 @@ async def _claim_of_a_key_that_is_no_chunk(attacker: Attacker) -> None:
     await run.post(
         attacker.name,
         messages.Contribution(
-            incarnation=attacker.incarnation, fragment=0, timeline=run.state.timeline, base=target.version,
-            base_digest=target.digest, round=1, tokens=1, steps=1,
-            figures=messages.Figures(processed=1, discarded=0, pending=1), claim=claim,
+            incarnation=attacker.incarnation,
+            fragment=0,
+            timeline=run.state.timeline,
+            base=target.version,
+            base_digest=target.digest,
+            round=1,
+            tokens=1,
+            steps=1,
+            figures=messages.Figures(processed=1, discarded=0, pending=1),
+            claim=claim,
         ),
-    )  # fmt: skip
+    )
 
 
 async def _streams_that_are_none(attacker: Attacker) -> None:
@@ -92,9 +106,14 @@ async def _thousand_names(attacker: Attacker) -> None:
 
 
 ATTACKS = [
-    _absurd_figures, _mass_of_lost_tokens, _claim_of_a_key_that_is_no_chunk, _streams_that_are_none,
-    _step_time_of_a_century, _huge_gradient, _thousand_names,
-]  # fmt: skip
+    _absurd_figures,
+    _mass_of_lost_tokens,
+    _claim_of_a_key_that_is_no_chunk,
+    _streams_that_are_none,
+    _step_time_of_a_century,
+    _huge_gradient,
+    _thousand_names,
+]
 
 
 @pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.__name__.strip("_"))
@@ -146,7 +165,7 @@ async def test_version_0_that_cannot_be_used_is_refused_and_the_next_one_asked(
         layout_claim = await blobs.put(attacker.name, memoryview(layout), "msgpack", 60.0)
         listed = await blobs.put(attacker.name, memoryview(messages.pack(claims)), "msgpack", 60.0)
         await run.post(attacker.name, messages.Init(incarnation=1, layout=layout_claim, fragments=listed))
-        await wait_until(lambda: bool(run.tape("refused")), "it was refused")
+        await wait_until(lambda: bool(run.event_log("refused")), "it was refused")
         run.add("honest", Pace(step_s=0.005))
         await run.reach(1)
 
@@ -221,7 +240,7 @@ async def test_weights_from_a_file_cannot_be_overtaken(
     async with bench(run_url, spec, init=path) as run:
         eager = run.add("eager", Pace(step_s=0.005, steps=0))
         await wait_until(eager.client.joined.is_set, "a worker is there before the file is read")
-        assert not run.tape("init asked")
+        assert not run.event_log("init asked")
         gate.set()
         await run.reach(0)
         for p in range(2):

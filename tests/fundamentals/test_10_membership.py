@@ -48,7 +48,9 @@ async def test_a_joiner_takes_part_within_two_cycles(run_url: str, run_name: str
 
         def merged_with_it() -> set[int]:
             mine = joiner.client.incarnation
-            return {e["fragment"] for e in run.tape("merged") if any(weight[0] == mine for weight in e["weights"])}
+            return {
+                e["fragment"] for e in run.event_log("merged") if any(weight[0] == mine for weight in e["weights"])
+            }
 
         await wait_until(lambda: len(merged_with_it()) == 4, "every fragment was merged with the joiner")
         # One cycle, and another for rounds that were open when it came and for a loaded machine.
@@ -103,7 +105,7 @@ async def test_a_worker_busy_in_one_long_step_stays_live(run_url: str, run_name:
             await run.reach(1)
             loop.do(compute)
             await wait_until(done.is_set, "the long step is over")
-            assert not run.tape("gone")
+            assert not run.event_log("gone")
             loop.do(lambda: time.sleep(0.01))
             await run.reach(max(run.versions()) + 1)
         finally:
@@ -121,12 +123,12 @@ async def test_a_worker_that_hangs_is_shown_as_stuck_and_not_waited_for(run_url:
                 return await condition(run, "hung") == "stuck"
 
             await wait_until(is_stuck, "it is shown as stuck")
-            before, number = rounds_merged(run), max(e["round"] for e in run.tape("opened"))
+            before, number = rounds_merged(run), max(e["round"] for e in run.event_log("opened"))
             await wait_until(lambda: rounds_merged(run) >= before + 4, "rounds go on")
-            opened = [e for e in run.tape("opened") if e["round"] > number]
+            opened = [e for e in run.event_log("opened") if e["round"] > number]
             mine = next(m.incarnation for m in run.state.members.values() if m.name == "hung")
             assert all(mine not in e["called"] for e in opened)
-            assert not run.tape("gone")
+            assert not run.event_log("gone")
         finally:
             await asyncio.to_thread(hung.end)
             await asyncio.to_thread(other.end)
@@ -148,7 +150,7 @@ async def test_a_line_of_ten_megabits_keeps_its_worker_live(run_url: str, run_na
         try:
             await wait_until(lambda: far.client.bytes_sent >= 4_000_000, "it has sent two contributions")
             assert line.carried > 10_000_000
-            assert not run.tape("gone")
+            assert not run.event_log("gone")
             assert far.client.incarnation in {m.incarnation for m in run.state.members.values() if m.live}
         finally:
             task.cancel()
@@ -164,12 +166,12 @@ async def test_work_from_a_slow_network_is_merged_and_nobody_waits_for_it(run_ur
         leaving = asyncio.Event()
         far = SyntheticWorker(RunUrl.parse(run_url).limited("100kbit", "100kbit"), "far", Pace(step_s=0.01))
         task = asyncio.create_task(far.run(leaving.is_set))
-        await run.taped("distant")
+        await run.logged_events("distant")
 
         def merged():
-            return [v["parcel"] for e in run.tape("merged") for v in e["verdicts"] if v["parcel"]]
+            return [v["parcel"] for e in run.event_log("merged") for v in e["verdicts"] if v["parcel"]]
 
-        await wait_until(lambda: len(merged()) >= 4, "its parcels are merged")
+        await wait_until(lambda: len(merged()) >= 4, "its pushes are merged")
         leaving.set()
         await task
         await wait_until(lambda: run.state.departed, "what it sent last is merged, too")
@@ -199,7 +201,7 @@ async def test_fifty_who_join_in_the_same_second_do_not_hurt_those_at_work(run_u
             lambda: all(worker.ready.is_set() for worker in run.workers.values()), "everybody has adopted"
         )
         assert {m.incarnation for m in run.state.members.values() if m.live} >= old
-        assert not run.tape("gone")
+        assert not run.event_log("gone")
         await wait_until(lambda: rounds_merged(run) > merged, "rounds go on")
         await wait_until(lambda: all(takes_part(run, f"crowd{i}") for i in range(50)), "the crowd takes part")
         assert run.state.counts.get("ledger mismatches", 0) == 0

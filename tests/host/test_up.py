@@ -84,18 +84,19 @@ async def test_whoever_leads_also_shows_reports_and_alerts(tmp_path: Path, monke
     stage, url, spec = Stage(monkeypatch), RunUrl.parse("redis://127.0.0.1:0/0?run=mine"), make_spec("mine")
     monkeypatch.setattr(leading, "parse_sink", lambda text: text.split(":"))
     folder, receiver = RunDirectory(tmp_path), "https://example.org/hook"
-    options = LeadOptions(
-        PageOptions(names=("a",)), drain_s=7.0, alert_url=receiver, sinks=("wandb:x", "trackio:y")
-    )  # fmt: skip
+    options = LeadOptions(PageOptions(names=("a",)), drain_s=7.0, alert_url=receiver, sinks=("wandb:x", "trackio:y"))
     async with leading.lead(url, spec, folder, options) as led:
         await wait_until(lambda: len(stage.given) == 7, "all of it was started")
         assert (led.url, led.page) == (url, "http://127.0.0.1:4711/")
     token = (tmp_path / "token").read_text().strip()
     shown = ("report", f"send_alerts {receiver}", "fill wandb x", "fill trackio y")
     assert stage.given == {
-        "synchronizer": (url, spec, tmp_path), "page": PageOptions(names=("a",), token=token), "drain": 7.0,
-        **dict.fromkeys(shown, "picture of mine"), "leader's": (leading.status, url),
-    }  # fmt: skip
+        "synchronizer": (url, spec, tmp_path),
+        "page": PageOptions(names=("a",), token=token),
+        "drain": 7.0,
+        **dict.fromkeys(shown, "picture of mine"),
+        "leader's": (leading.status, url),
+    }
     assert (tmp_path / "page-port").read_text() == "4711\n"
     stage.given.clear()
     (tmp_path / "page-port").write_text("4712\n")

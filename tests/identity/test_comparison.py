@@ -11,9 +11,10 @@ from torch.utils.data import Subset, TensorDataset
 
 from anabranch.engines.verification import brief_outline, judge
 from anabranch.errors import DatasetMismatch, UsageError
-from anabranch.identity import dataset, inputs, names
+from anabranch.identity import dataset, inputs
 from anabranch.identity.comparison import differences
 from anabranch.identity.configuration import configuration_of
+from anabranch.inspection import names
 from anabranch.queue.protocol.messages import JobRecipe
 from tests.identity.outlines import ROWS, changed, fine_tuned, kinds, network, outline
 

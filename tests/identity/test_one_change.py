@@ -97,9 +97,13 @@ def tried(front_end, change, folder):
     for before, environment in (([], os.environ), (["-m", f"{__package__}.asking"], launch)):
         with (folder / "log").open("w") as log:
             process = ForkedTrainer(
-                [sys.executable, *before, *words], env=environment | change.environment, cwd=folder,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+                [sys.executable, *before, *words],
+                env=environment | change.environment,
+                cwd=folder,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
         assert process.wait(300) == 0, (folder / "log").read_text()
     return Outline.model_validate_json((folder / "outline.json").read_text()), torch.load(folder / "weights.pt")
 

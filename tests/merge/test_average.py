@@ -474,16 +474,16 @@ def test_where_a_buffer_lies_in_memory_does_not_change_a_bit(rule: Rule, scale: 
 @pytest.mark.parametrize("rule", ["average", "radial"])
 def test_a_bounded_delta_goes_no_further_than_the_longest_of_the_others(rule):
     size = 64
-    called, parcel = np.zeros(size, np.float32), np.zeros(size, np.float32)
-    called[0], parcel[1] = 1.0, 50.0
-    weights = [1.0, 2.0]  # the parcel's length is the median
-    free = merge_fragment(one(size), [called, parcel], weights, RULES[rule])
-    result = merge_fragment(one(size), [called, parcel], weights, RULES[rule], bounded=[False, True])
+    called, push = np.zeros(size, np.float32), np.zeros(size, np.float32)
+    called[0], push[1] = 1.0, 50.0
+    weights = [1.0, 2.0]  # the push's length is the median
+    free = merge_fragment(one(size), [called, push], weights, RULES[rule])
+    result = merge_fragment(one(size), [called, push], weights, RULES[rule], bounded=[False, True])
     assert np.linalg.norm(free) > 10
-    same = merge_fragment(one(size), [called, parcel / 50], weights, RULES[rule])
+    same = merge_fragment(one(size), [called, push / 50], weights, RULES[rule])
     np.testing.assert_allclose(result, same, rtol=1e-6)
-    short = merge_fragment(one(size), [called, parcel / 500], weights, RULES[rule], bounded=[False, True])
-    as_it_is = merge_fragment(one(size), [called, parcel / 500], weights, RULES[rule])
+    short = merge_fragment(one(size), [called, push / 500], weights, RULES[rule], bounded=[False, True])
+    as_it_is = merge_fragment(one(size), [called, push / 500], weights, RULES[rule])
     np.testing.assert_array_equal(short, as_it_is)
 
 

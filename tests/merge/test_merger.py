@@ -33,18 +33,14 @@ def test_every_parameter_takes_the_outer_step(rule):
         np.testing.assert_array_equal(one, other)
 
 
-def test_archives_of_earlier_releases_have_the_mean_of_lengths_and_no_limit():
-    """Three in the same direction, of which one is fifty times as long."""
+@pytest.mark.parametrize("rule", ["average", "radial"])
+def test_one_update_that_is_fifty_times_as_long_hardly_lengthens_the_merge(rule):
     [direction] = deltas(1.0)
     parts = [np.float32(length) * direction for length in (1.0, 1.0, 50.0)]
-    for rule in ("average", "radial"):
-        mean = merge_fragment(FRAGMENT, parts, [1.0, 1.0, 1.0], MergeRules(rule, rule, means=True))
-        np.testing.assert_allclose(np.linalg.norm(mean), 52 / 3, rtol=1e-3)
-        limited = merge_fragment(FRAGMENT, parts, [1.0, 1.0, 1.0], MergeRules(rule, rule))
-        assert np.linalg.norm(limited) < 5, "as a run merges now"
+    assert np.linalg.norm(merge_fragment(FRAGMENT, parts, [1.0, 1.0, 1.0], MergeRules(rule, rule))) < 5
 
 
-def test_parcels_are_bounded_in_a_version_too():
+def test_pushes_are_bounded_in_a_version_too():
     rules, outer, weights = MergeRules("radial", "radial"), OuterOptimizer(1.0, 0.0), [1.0, 2.0]
     parts, theta = deltas(1.0, 50.0), np.zeros(FRAGMENT.size, np.float32)
 

@@ -40,10 +40,16 @@ def test_the_default_keeps_strong_directions_and_raises_weak_ones(shape, workers
     np.testing.assert_allclose(found, with_spectrum(expected, shape), atol=1e-3)
 
 
+def lifted_in_float64(update):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("anabranch.merge.spectrum.float32_eigh", np.linalg.eigh)
+        return merged("lift", update)
+
+
 @pytest.mark.parametrize("weakest", [1e-1, 1e-3, 1e-9])
 def test_lift_in_float32_differs_from_float64_far_less_than_int4_rounds(weakest, monkeypatch):
     update = with_spectrum(np.geomspace(1, weakest, 128), (128, 200))
-    expected = merged(MergeRules("lift", float32=False), update)
+    expected = lifted_in_float64(update)
     monkeypatch.delattr(np.linalg, "eigh")  # The faster function must really be used.
     found = merged("lift", update)
     assert 0 < np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
@@ -51,7 +57,7 @@ def test_lift_in_float32_differs_from_float64_far_less_than_int4_rounds(weakest,
 
 def test_lift_works_without_numpys_private_function(monkeypatch):
     update = noise(80, 100)
-    expected = merged(MergeRules("lift", float32=False), update)
+    expected = lifted_in_float64(update)
     monkeypatch.setattr("anabranch.merge.spectrum.import_module", lambda name: object())
     assert np.array_equal(merged("lift", update), expected)
 

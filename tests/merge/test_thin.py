@@ -43,8 +43,11 @@ def updates(workers, case):
 
 
 def merged(theta, deltas, stacked, **options):
-    rules = MergeRules("lift", stacked=stacked)
-    return merge_fragment(FRAGMENT, deltas, range(1, 1 + len(deltas)), rules, theta=theta, **options)
+    with pytest.MonkeyPatch.context() as patch:
+        if not stacked:
+            patch.setattr(average, "is_thin", lambda tensor: False)
+        weights = range(1, 1 + len(deltas))
+        return merge_fragment(FRAGMENT, deltas, weights, MergeRules("lift"), theta=theta, **options)
 
 
 @pytest.mark.parametrize("workers", [1, 3])

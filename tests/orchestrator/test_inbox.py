@@ -23,9 +23,23 @@ from anabranch.queue.protocol.messages import TYPES, encode
 from tests.support.samples import FIELDS
 
 OF_MEMBERS = {
-    "contribution", "decline", "farewell", "init", "range_request", "register", "state_offer", "state_request",
-    "evaluated", "job_report", "proposal", "facts_request",
-}  # fmt: skip
+    "contribution",
+    "decline",
+    "farewell",
+    "init",
+    "range_request",
+    "register",
+    "ready",
+    "gradient_fragment",
+    "step_report",
+    "published",
+    "state_offer",
+    "state_request",
+    "evaluated",
+    "job_report",
+    "proposal",
+    "facts_request",
+}
 SAID = {"inbox": OF_MEMBERS, "progress stream": {"progress"}, "control stream": {"command"}}
 
 
@@ -85,8 +99,12 @@ def test_the_log_has_a_line_for_each_event_and_routine_only_on_request(caplog: p
     ]
     first, second = (vars(record) for record in caplog.records[:2])
     assert {key: first[key] for key in ("event", "epoch", "round", "fragment", "version")} == {
-        "event": "merged", "epoch": 4, "round": 7, "fragment": 2, "version": 3
-    }  # fmt: skip
+        "event": "merged",
+        "epoch": 4,
+        "round": 7,
+        "fragment": 2,
+        "version": 3,
+    }
     assert second["member"] == "w"
 
 
@@ -97,6 +115,18 @@ KEYS = Keys("run")
 
 def streams_of(*names: str) -> set[str]:
     return {KEYS.control} | {stream for name in names for stream in (KEYS.contributions(name), KEYS.progress(name))}
+
+
+@pytest.mark.parametrize(("kind", "counted"), [("gradient_fragment", 0.2), ("step_report", 0.2), ("ready", 1.0)])
+def test_the_answers_to_a_deal_count_less_against_an_inboxs_limit(kind: str, counted: float) -> None:
+    reader = InboxReader(KEYS, 2)
+    reader.follow("a", {"a"})
+    stream = KEYS.contributions("a")
+    allowance = reader._reader._allowances[stream]
+    before = allowance._left
+    assert reader._reader._is_next(stream, b"1-0")
+    reader.events([StreamEntry(stream, b"1-0", {b"m": said(kind)})])
+    assert before - allowance._left == pytest.approx(counted)
 
 
 def test_strangers_are_read_as_long_as_there_is_room_and_members_always() -> None:
@@ -112,8 +142,9 @@ def test_strangers_are_read_as_long_as_there_is_room_and_members_always() -> Non
     ]
     reason = "a stop message is not allowed in the"
     assert reader.events(entries) == [
-        Unreadable("d", b"", f"{reason} progress stream"), Unreadable("", b"1-0", f"{reason} control stream")
-    ]  # fmt: skip
+        Unreadable("d", b"", f"{reason} progress stream"),
+        Unreadable("", b"1-0", f"{reason} control stream"),
+    ]
 
 
 class Stage:
@@ -142,7 +173,7 @@ async def test_the_server_is_looked_at_all_the_time(
     well = {"redis_version": "7.4.0", "connected_clients": 10, "maxclients": 11}
     full = {**well, "maxclients": 10, "maxmemory": 1000, "used_memory": 900, "mem_not_counted_for_evict": 400}
     coming = [well, full, {}, {**full, "maxmemory_policy": "allkeys-lru"}]
-    lengths, looked, entries = {KEYS.broadcast: 3, KEYS.tape: 5, KEYS.control: 7}, [], dict[str, int]()
+    lengths, looked, entries = {KEYS.broadcast: 3, KEYS.event_log: 5, KEYS.control: 7}, [], dict[str, int]()
 
     async def look(redis: Any) -> Any:
         return coming.pop(0)
@@ -153,9 +184,12 @@ async def test_the_server_is_looked_at_all_the_time(
     gauge = SimpleNamespace(labels=lambda name: SimpleNamespace(set=lambda value: entries.update({name: value})))
     monkeypatch.setattr(module, "look", look)
     stage = Stage(
-        monkeypatch, redis=SimpleNamespace(xlen=xlen), metrics=SimpleNamespace(entries=gauge),
-        replicas=SimpleNamespace(look=lambda *said: looked.append(said)), clock=SimpleNamespace(now=7.0),
-    )  # fmt: skip
+        monkeypatch,
+        redis=SimpleNamespace(xlen=xlen),
+        metrics=SimpleNamespace(entries=gauge),
+        replicas=SimpleNamespace(look=lambda *said: looked.append(said)),
+        clock=SimpleNamespace(now=7.0),
+    )
     await stage.inbox._watch_server()
     crowded = "the server accepts no more clients (maxclients 10)"
     assert stage.told == [("clients", None), MemorySeen(0.25), ("clients", crowded), MemorySeen(0.5)]
@@ -222,6 +256,25 @@ async def test_joiners_are_listened_for_through_every_trouble(
     assert caplog.messages == ["a message of more than 8388608 bytes on the join channel was skipped"]
     begins, wait, reply = f"subscribe {KEYS.knock}", f"listen {module.SILENT_S:g}", f"listen {module.REPLY_S:g}"
     assert done == [
-        begins, wait, wait, wait, "ping", reply, wait, wait, "ping", reply, "aclose", begins, wait, "aclose",
-        begins, wait, "aclose", begins, wait, wait, "aclose",
-    ]  # fmt: skip
+        begins,
+        wait,
+        wait,
+        wait,
+        "ping",
+        reply,
+        wait,
+        wait,
+        "ping",
+        reply,
+        "aclose",
+        begins,
+        wait,
+        "aclose",
+        begins,
+        wait,
+        "aclose",
+        begins,
+        wait,
+        wait,
+        "aclose",
+    ]

@@ -52,10 +52,25 @@ async def test_a_term_is_given_everything_that_outlives_it(tmp_path, monkeypatch
         await mine._lead(own["redis"], own["instance"], own["writer"], 60.0, own["stack"])
     context, memory = given
     assert memory is mine._memory
-    told = {name: getattr(mine, name) for name in (
-        "url", "spec", "init", "payloads", "clock", "tape", "journal", "archive", "checkpoints", "outages", "metrics",
-        "replicas", "stopped", "changed",
-    )}  # fmt: skip
+    told = {
+        name: getattr(mine, name)
+        for name in (
+            "url",
+            "spec",
+            "init",
+            "payloads",
+            "clock",
+            "event_log",
+            "journal",
+            "archive",
+            "checkpoints",
+            "outages",
+            "metrics",
+            "replicas",
+            "stopped",
+            "changed",
+        )
+    }
     told |= {**own, "advertised_payloads": "7002", "fresh": False, "saw_model": True, "lost": True}
     told |= {"pinned": frozenset(), "applied": frozenset(), "write_budget": 0.0, "stay": False}
     told["snapshots"] = mine._snapshots
@@ -64,7 +79,7 @@ async def test_a_term_is_given_everything_that_outlives_it(tmp_path, monkeypatch
     found = {field.name: getattr(context, field.name) for field in fields(Context) if field.name != "tasks"}
     assert found.pop("ended").is_set(), "also when the term ends with an error"
     assert found == told
-    for kept in (mine.tape, mine.journal, mine.archive):
+    for kept in (mine.event_log, mine.journal, mine.archive):
         kept.close()
 
 
@@ -112,15 +127,24 @@ async def test_who_stands_by_says_for_whom_and_takes_over(monkeypatch, caplog):
     redis, writer = SimpleNamespace(hexists=hexists), SimpleNamespace(acquire=acquire, epoch=7)
     await mine._stand_by(redis, writer, 4.0)
     assert states == [
-        None, "unfit server", "unfit server", (None, True, False), None, ("one", False, False), None,
-        ("one", False, True), None, ("two", False, True),
-    ]  # fmt: skip
+        None,
+        "unfit server",
+        "unfit server",
+        (None, True, False),
+        None,
+        ("one", False, False),
+        None,
+        ("one", False, True),
+        None,
+        ("two", False, True),
+    ]
     assert (mine.standby_for, born) == (None, [])
     assert caplog.messages[1:] == [
         "the server passes the preflight check again",
-        "standby: run mine is led by one", "standby: run mine is led by two",
+        "standby: run mine is led by one",
+        "standby: run mine is led by two",
         "leading run mine, epoch 7",
-    ]  # fmt: skip
+    ]
     born.append(CommandRefused("not permitted", "NOPERM"))
     with pytest.raises(CommandRefused, match="not permitted"):
         await mine._is_initialized(redis)
@@ -129,10 +153,11 @@ async def test_who_stands_by_says_for_whom_and_takes_over(monkeypatch, caplog):
 @pytest.mark.parametrize(
     ("error", "memory", "lost"),
     [
-        (ServerChanged("it went back"), "what it held", True), (ServerUnfit("it evicts"), "what it held", False),
+        (ServerChanged("it went back"), "what it held", True),
+        (ServerUnfit("it evicts"), "what it held", False),
         (Fenced("another leads"), None, False),
     ],
-)  # fmt: skip
+)
 async def test_what_a_term_leaves_to_the_next_depends_on_how_it_ended(error, memory, lost, monkeypatch):
     mine, done = Synchronizer(URL), []
 
@@ -203,10 +228,13 @@ async def test_what_ran_out_before_it_was_kept_is_uploaded_again(names_versions,
 
     writer.write = write
     model = SimpleNamespace(
-        versions=[version("v")], prepared={3: version("p")}, uncommitted=SimpleNamespace(versions=[version("n")]),
-        blobs=SimpleNamespace(keeping=keeping), spec=make_spec("r", limits={"blob_ttl_s": 70.0}),
+        versions=[version("v")],
+        prepared={3: version("p")},
+        uncommitted=SimpleNamespace(versions=[version("n")]),
+        blobs=SimpleNamespace(keeping=keeping),
+        spec=make_spec("r", limits={"blob_ttl_s": 70.0}),
         upload_again=upload_again,
-    )  # fmt: skip
+    )
     metrics = SimpleNamespace(writing=SimpleNamespace(time=nullcontext))
     term = SimpleNamespace(
         _context=SimpleNamespace(writer=writer, persist=persist, metrics=metrics), global_model=model
@@ -229,26 +257,38 @@ def test_what_follows_from_a_batch_once_it_is_stored():
 
     term = SimpleNamespace(
         global_model=SimpleNamespace(
-            install=note("install"), install_initial=note("install initial"),
+            install=note("install"),
+            install_initial=note("install initial"),
             prepared={7: SimpleNamespace(merge_s=2.0, upload_s=0.5)},
         ),
         _bottleneck=SimpleNamespace(committed=note("timed")),
         _inbox=SimpleNamespace(inboxes=SimpleNamespace(forget=note("forget"), follow=note("follow"))),
-        _checkpoints=SimpleNamespace(begin=note("checkpoint")), _context=SimpleNamespace(stopped=stopped),
-        _members=lambda: {"a"}, core=SimpleNamespace(state=SimpleNamespace(job=None)),
-    )  # fmt: skip
+        _checkpoints=SimpleNamespace(begin=note("checkpoint")),
+        _context=SimpleNamespace(stopped=stopped),
+        _members=lambda: {"a"},
+        core=SimpleNamespace(state=SimpleNamespace(job=None)),
+    )
     welcome = messages.Welcome(name="d", nonce=bytes(16), incarnation=4)
     decided = [
-        do.Birth("", "0-a"), do.Commit("", 7, 1, 3), do.CloseBooks("", 1, "a", 0, (), last_of_name=False),
-        do.CloseBooks("", 2, "b", 0, (), last_of_name=True), do.ForgetInbox("", "c"), do.Send("", welcome),
-        do.Send("", messages.Pause()), do.Checkpoint("", "ab", last=True),
-    ]  # fmt: skip
+        do.Birth("", "0-a"),
+        do.Commit("", 7, 1, 3),
+        do.CloseBooks("", 1, "a", 0, (), last_of_name=False),
+        do.CloseBooks("", 2, "b", 0, (), last_of_name=True),
+        do.ForgetInbox("", "c"),
+        do.Send("", welcome),
+        do.Send("", messages.Pause()),
+        do.Checkpoint("", "ab", last=True),
+    ]
     Term._follow_up(term, SimpleNamespace(instructions=decided), 0.25)
     assert done == [
-        ("install initial",), ("timed", 1, 2.0, 0.75),
-        ("install", 1, 7, 2), ("forget", "b"), ("forget", "c"), ("follow", "d", {"a"}),
+        ("install initial",),
+        ("timed", 1, 2.0, 0.75),
+        ("install", 1, 7, 2),
+        ("forget", "b"),
+        ("forget", "c"),
+        ("follow", "d", {"a"}),
         ("checkpoint", "ab", ("last", True)),
-    ]  # fmt: skip
+    ]
     assert not stopped.is_set()
     Term._follow_up(term, SimpleNamespace(instructions=[do.Ended("")]), 0.25)
     assert stopped.is_set()
@@ -263,9 +303,10 @@ async def test_a_term_that_ends_at_once_opens_nothing_and_one_with_time_saves_wh
     drained = asyncio.Event()
     drained.set()
     term = SimpleNamespace(
-        _events=SimpleNamespace(put_nowait=lambda event: done.append(type(event).__name__)), _drained=drained,
+        _events=SimpleNamespace(put_nowait=lambda event: done.append(type(event).__name__)),
+        _drained=drained,
         _checkpoints=SimpleNamespace(begin=lambda: done.append("it is being saved"), finish=finish),
-    )  # fmt: skip
+    )
     term.checkpoint = lambda: Term.checkpoint(term)
     await Term.drain(term, 0.0)
     assert done == []
@@ -287,9 +328,11 @@ class Acting:
         state = {"stopped": False, "initialized": True, "draining": False, "members": {}, "rounds": {}, **state}
         self.core = SimpleNamespace(state=SimpleNamespace(wants_plan=False, **state), step=self.note("step"))
         self._context = SimpleNamespace(
-            instance=SimpleNamespace(run_id="life"), fresh=True, init=init,
+            instance=SimpleNamespace(run_id="life"),
+            fresh=True,
+            init=init,
             metrics=SimpleNamespace(receive=self.note("heartbeat")),
-        )  # fmt: skip
+        )
         self._clock = SimpleNamespace(now=10.0, tick=self.tick)
         self._batch_writer = SimpleNamespace(opening=lambda *given: given)
         self._checkpoints = SimpleNamespace(begin=self.note("checkpoint"), resume=AsyncMock(), hold=Mock())
@@ -308,7 +351,7 @@ class Acting:
             raise Over
         return [self._events.pop(0)]
 
-    async def _carry_out(self, *, everything=False, begun=None, unlogged=()):
+    async def _carry_out(self, *, everything=False, events=(), begun=None, unlogged=()):
         assert self._deciding.locked()
         self.done.append(("store", everything, *([begun, unlogged] if begun else [])))
 
@@ -324,18 +367,31 @@ async def test_a_term_begins_with_what_it_found_and_stores_figures_now_and_then(
     heartbeat = ev.Received("a", b"", messages.Progress.model_construct())
     events = [heartbeat, ev.MemorySeen(0.5), ev.MemorySeen(0.6), ev.MemorySeen(0.7), ev.Saved("here", last=True)]
     found = {
-        "returned": "it went back", "redefined": "it was changed", "restored": (1, 2), "broadcast": 7,
-        "replaced": ("old",), "unlogged": ("event",),
-    }  # fmt: skip
+        "returned": "it went back",
+        "redefined": "it was changed",
+        "restored": (1, 2),
+        "broadcast": 7,
+        "replaced": ("old",),
+        "unlogged": ("event",),
+    }
     term = Acting(list(events), found)
     assert await term.act() == [
-        ("step", ev.Returned("it went back"), 10.0), ("step", ev.Redefined("it was changed"), 10.0),
+        ("step", ev.Returned("it went back"), 10.0),
+        ("step", ev.Redefined("it was changed"), 10.0),
         ("step", ev.Started(True, init_given=False), 10.0),
         ("store", True, ("life", (1, 2), 7, ("old",)), ("event",)),
-        ("step", heartbeat, 10.375), ("heartbeat", heartbeat.message, 10.375), ("store", False),
-        ("step", events[1], 10.75), ("store", False), ("step", events[2], 11.125), ("store", True),
-        ("step", events[3], 11.5), ("store", False), ("step", events[4], 11.875), ("store", True),
-    ]  # fmt: skip
+        ("step", heartbeat, 10.375),
+        ("heartbeat", heartbeat.message, 10.375),
+        ("store", False),
+        ("step", events[1], 10.75),
+        ("store", False),
+        ("step", events[2], 11.125),
+        ("store", True),
+        ("step", events[3], 11.5),
+        ("store", False),
+        ("step", events[4], 11.875),
+        ("store", True),
+    ]
     assert not term._drained.is_set()
 
 
@@ -368,23 +424,35 @@ async def test_what_is_decided_is_stored_before_anything_follows_from_it(decided
         return Written(9, repeat=False)
 
     batch = SimpleNamespace(instructions=decided, writes=True, everything=True)
-    tape = SimpleNamespace(unstored=None)
+    event_log = SimpleNamespace(unstored=None)
     term = SimpleNamespace(
-        core=SimpleNamespace(take=note("take", batch), stored=note("stored")), _clock=SimpleNamespace(now=5.0),
-        _start_at_once=note("begin"), _broadcast=3, _loaded=SimpleNamespace(restored=restored), _store=store,
+        core=SimpleNamespace(take=note("take", batch), stored=note("stored")),
+        _clock=SimpleNamespace(now=5.0),
+        _start_at_once=note("begin"),
+        _broadcast=3,
+        _postponed=[],
+        _loaded=SimpleNamespace(restored=restored),
+        _store=store,
         _batch_writer=SimpleNamespace(describe=note("describe", ("all of it", ["event"])), shown="picture"),
-        _context=SimpleNamespace(tape=tape, metrics=SimpleNamespace(stored=note("measure"))), _record=note("record"),
-        _follow_up=lambda batch, write_s: done.append(("follow up", batch)), global_model=SimpleNamespace(),
+        _context=SimpleNamespace(event_log=event_log, metrics=SimpleNamespace(stored=note("measure"))),
+        _record=note("record"),
+        _follow_up=lambda batch, write_s: done.append(("follow up", batch)),
+        global_model=SimpleNamespace(),
         _bottleneck=SimpleNamespace(finding={"state": "slow merging"}.get),
-    )  # fmt: skip
+    )
     term.core.state = "state"
     await Term._carry_out(term, everything=True, begun=begun, unlogged=["before"])
     assert done == [
-        ("take", True), *(("begin", one, 5.0) for one in decided), ("describe", batch, 5.0, begun, ["before"]),
-        ("store", "all of it", names_versions), ("measure", "picture"), ("record", ["event"]), ("follow up", batch),
+        ("take", True),
+        *(("begin", one, 5.0) for one in decided),
+        ("describe", batch, 5.0, begun, ["before"]),
+        ("store", "all of it", names_versions),
+        ("measure", "picture"),
+        ("record", ["event"]),
+        ("follow up", batch),
         ("stored", batch, 9, 5.0),
-    ]  # fmt: skip
-    assert tape.unstored == []
+    ]
+    assert event_log.unstored == []
     assert term.global_model.bottleneck == "slow merging"
     done.clear()
     batch.writes = False
@@ -417,9 +485,12 @@ async def test_a_copy_takes_the_place_of_what_the_server_holds():
 
     model = SimpleNamespace(spec=bench.state.spec, upload_all=upload_all)
     stored = Stored(
-        later, RunRecord(bench.state.spec, None, extra_slots=(5,)), broadcast=5, members=(3, 4),
+        later,
+        RunRecord(bench.state.spec, None, extra_slots=(5,)),
+        broadcast=5,
+        members=(3, 4),
         claims=(claims[0].model_copy(update={"id": "1"}), claims[0].model_copy(update={"id": "f"})),
-    )  # fmt: skip
+    )
     copy.manifest["description"] = {"config": 7}
     loaded = await put_back(model, upload, stored, copy, "nonce", 40.0)
     assert made == [("t0", "m0", {}, 0, None), ("t1", "m1", {"theta": "c"}, 2, "g1")]

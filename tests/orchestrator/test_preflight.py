@@ -91,7 +91,7 @@ async def test_while_the_server_may_evict_nothing_is_written(
         assert run.synchronizer.trouble is None
         assert "the server passes the preflight check again" in caplog.messages
         await run.reach(max(run.versions()) + 1)
-        assert len(run.tape("timeline")) <= 1
+        assert len(run.event_log("timeline")) <= 1
 
 
 async def looked(run: Bench) -> int:

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from anabranch._util.faults import POINTS, InjectedFault, armed
-from anabranch.admin.operate import tape
+from anabranch.admin.operate import event_log
 from anabranch.errors import CheckpointError, SpecError, UnsuitableServer, UrlError
 from anabranch.orchestrator import synchronizer as module
 from anabranch.orchestrator.core.port import Core
@@ -23,12 +23,12 @@ from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.inbox import InboxReader
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.options import LeadOptions
-from anabranch.orchestrator.reporting.tape import FILE_NAME
+from anabranch.orchestrator.reporting.event_log import FILE_NAME
 from anabranch.orchestrator.storage.checkpoints import FOLDER
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.connection import connect
-from anabranch.queue.client.scripts import FencedWriter, Transaction, Written
+from anabranch.queue.client.scripts import LEASE_SUFFIX, FencedWriter, Transaction, Written
 from anabranch.queue.client.streams import send_command
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
@@ -43,7 +43,7 @@ ROOT = Path(__file__).parents[2]
 QUICK = Pace(step_s=0.003)
 
 
-def tape_file(directory: Path) -> list[dict[str, Any]]:
+def event_log_file(directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (directory / FILE_NAME).read_text().splitlines()]
 
 
@@ -80,7 +80,9 @@ async def test_a_fenced_leader_stands_by_and_says_who_holds_the_run(
     await wait_until(lambda: first.standby_for == "usurper", "it stands by")
     assert first.core is None
     assert "the run is held by 2:usurper" in caplog.text
-    assert await redis.get(first.keys.lease) == b"usurper", "it did not release what is not its own"
+    assert await redis.get(first.keys.lease) == f"usurper{LEASE_SUFFIX}".encode(), (
+        "it did not release what is not its own"
+    )
     await redis.delete(first.keys.lease)
     await wait_until(lambda: first.has_stored, "it leads again")
     await redis.aclose()
@@ -129,7 +131,7 @@ def test_what_is_kept_of_a_run_takes_as_much_room_as_was_said(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept: dict[str, Any] = {}
-    for name in ("Tape", "Journal", "Archive", "Checkpoints"):
+    for name in ("EventLog", "Journal", "Archive", "Checkpoints"):
         monkeypatch.setattr(module, name, lambda *given, name=name: kept.update({name: given}))
 
     def made(**options: Any) -> dict[str, Any]:
@@ -138,14 +140,17 @@ def test_what_is_kept_of_a_run_takes_as_much_room_as_was_said(
         Synchronizer(RunUrl.parse("redis://127.0.0.1:0/0?run=mine"), spec, **options)
         return dict(kept)
 
-    assert made(directory=tmp_path, options=LeadOptions(tape_mb=1, journal_mb=2, archive_mb=3)) == {
-        "Tape": (tmp_path, 1_000_000), "Journal": (tmp_path, 2_000_000), "Archive": (tmp_path, 3_000_000),
+    assert made(directory=tmp_path, options=LeadOptions(event_log_mb=1, journal_mb=2, archive_mb=3)) == {
+        "EventLog": (tmp_path, 1_000_000),
+        "Journal": (tmp_path, 2_000_000),
+        "Archive": (tmp_path, 3_000_000),
         "Checkpoints": (str(tmp_path / FOLDER), 7, tmp_path, "mine"),
-    }  # fmt: skip
-    assert made(directory=tmp_path, options=LeadOptions(tape_mb=1, journal_mb=0, checkpoints="s3://bucket")) == {
-        "Tape": (tmp_path, 1_000_000), "Checkpoints": ("s3://bucket", 7, tmp_path, "mine"),
-    }  # fmt: skip
-    assert made() == {"Tape": (None, LeadOptions.tape_mb * 10**6)}
+    }
+    assert made(directory=tmp_path, options=LeadOptions(event_log_mb=1, journal_mb=0, checkpoints="s3://bucket")) == {
+        "EventLog": (tmp_path, 1_000_000),
+        "Checkpoints": ("s3://bucket", 7, tmp_path, "mine"),
+    }
+    assert made() == {"EventLog": (None, LeadOptions.event_log_mb * 10**6)}
 
 
 # --- continuing -------------------------------------------------------------------------------------------
@@ -176,14 +181,14 @@ async def test_a_run_without_a_model_takes_another_definition_and_dismisses_who_
             await wait_until(lambda name=name: name in {m.name for m in run.state.members.values()}, "it is a member")
     other = make_spec(run_name, rounds={"fragments": 3})
     async with bench(run_url, other) as again:
-        await wait_until(lambda: len(again.tape("gone")) == 2, "both are dismissed")
-        assert again.tape("redefined")[0]["reason"].endswith("rounds.fragments = 3 now, 2 before")
+        await wait_until(lambda: len(again.event_log("gone")) == 2, "both are dismissed")
+        assert again.event_log("redefined")[0]["reason"].endswith("rounds.fragments = 3 now, 2 before")
         assert any(message.endswith("rounds.fragments = 3 now, 2 before") for message in caplog.messages)
-        assert [event["reason"].partition(" was expelled")[0] for event in again.tape("gone")] == [
+        assert [event["reason"].partition(" was expelled")[0] for event in again.event_log("gone")] == [
             "asked",
             "waits",
         ]
-        assert len(again.tape("init asked")) == 1, "nobody of before is asked for version 0 again"
+        assert len(again.event_log("init asked")) == 1, "nobody of before is asked for version 0 again"
         again.add("new", QUICK)
         await again.reach(1)
         assert len(again.versions()) == 3
@@ -194,7 +199,7 @@ async def test_a_mutable_setting_continues_as_stored(
 ) -> None:
     async with bench(run_url, make_spec(run_name)) as run:
         await send_command(run.redis, run.keys, "set", key="rounds.quorum", value=3)
-        await wait_until(lambda: run.tape("set"), "the setting changed")
+        await wait_until(lambda: run.event_log("set"), "the setting changed")
     async with bench(run_url, make_spec(run_name, rounds={"quorum": 1})) as again:
         assert again.state.spec.rounds.quorum == 3
     said = (
@@ -246,9 +251,16 @@ async def test_a_member_with_versions_keeps_an_emptied_server_from_a_new_birth(r
         await wait_until(registered, "the old worker registered")
         incarnation = next(iter(run.state.members))
         report = messages.Progress(
-            incarnation=incarnation, steps=5, step_s=0.1, adopted=[3, 3], held=[0, 0], processed=5,
-            discarded=[0, 0], pending=[0, 0], read=0,
-        )  # fmt: skip
+            incarnation=incarnation,
+            steps=5,
+            step_s=0.1,
+            adopted=[3, 3],
+            held=[0, 0],
+            processed=5,
+            discarded=[0, 0],
+            pending=[0, 0],
+            read=0,
+        )
         await run.redis.xadd(run.keys.progress("old"), {"m": messages.encode(report, run_name)})
         await wait_until(lambda: run.state.orphaned, "it is understood")
         assert "the server lost this run" in current_status(run.synchronizer)["phase"]
@@ -287,8 +299,8 @@ async def test_a_run_directory_need_not_be_named_in_utf_8(run_url: str, run_name
         run.add("w", Pace(step_s=0.01))
         await run.reach(1)
         await command(run, "checkpoint")
-        await wait_until(lambda: run.tape("checkpoint"), "a checkpoint is written")
-    [event] = run.tape("checkpoint")
+        await wait_until(lambda: run.event_log("checkpoint"), "a checkpoint is written")
+    [event] = run.event_log("checkpoint")
     assert event["reason"].startswith(f"{tmp_path}/caf\\xe9/checkpoints/")
     assert [path.parent.parent for path in complete_checkpoints(directory)] == [directory]
 
@@ -346,7 +358,7 @@ async def test_pause_opens_no_round_and_resume_does(run_url: str, run_name: str)
         assert current_status(run.synchronizer)["phase"] == "paused"
         await command(run, "resume")
         await run.reach(max(merged) + 1)
-        assert [event["what"] for event in await run.taped("announced", 2)] == ["pause", "resume"]
+        assert [event["what"] for event in await run.logged_events("announced", 2)] == ["pause", "resume"]
         assert await run.redis.xlen(run.keys.control) == 0, "commands are consumed"
 
 
@@ -360,7 +372,7 @@ async def test_a_repeated_command_acts_once(run_url: str, run_name: str) -> None
             return await run.redis.xlen(run.keys.control) == 0
 
         await wait_until(read, "all are read")
-        await wait_until(lambda: len(run.tape("announced")) == 1, "it acted once")
+        await wait_until(lambda: len(run.event_log("announced")) == 1, "it acted once")
 
 
 async def test_what_is_no_command_is_refused_and_consumed(run_url: str, run_name: str) -> None:
@@ -368,7 +380,7 @@ async def test_what_is_no_command_is_refused_and_consumed(run_url: str, run_name
         await run.redis.xadd(run.keys.control, {"m": b"garbage"})
         await run.redis.xadd(run.keys.control, {"x": b"no message at all"})
         await run.redis.xadd(run.keys.control, {"m": messages.encode(messages.Pause(), run_name)})
-        await wait_until(lambda: len(run.tape("refused")) == 3, "each is named")
+        await wait_until(lambda: len(run.event_log("refused")) == 3, "each is named")
         assert await run.redis.xlen(run.keys.control) == 0
         assert not run.state.paused
 
@@ -379,13 +391,13 @@ async def test_set_changes_what_may_change(run_url: str, run_name: str) -> None:
         await wait_until(lambda: run.state.spec.rounds.quorum == 2, "the quorum changed")
         await command(run, "set", key="rounds.fragments", value=4)
         await command(run, "set", key="rounds.quorum", value=0)
-        await wait_until(lambda: len(run.tape("refused")) == 2, "the others are refused")
-        fixed, impossible = [event["reason"] for event in run.tape("refused")]
+        await wait_until(lambda: len(run.event_log("refused")) == 2, "the others are refused")
+        fixed, impossible = [event["reason"] for event in run.event_log("refused")]
         assert "rounds.fragments = 4: cannot change at run time" in fixed
         assert "rounds.quorum" in impossible
         assert run.state.spec.rounds.quorum == 2
         reason = "rounds.quorum = 2 (by test); only 0 live workers: no round opens until there are 2"
-        assert run.tape("set")[0]["reason"] == reason
+        assert run.event_log("set")[0]["reason"] == reason
 
 
 async def test_stop_writes_a_last_checkpoint_and_tells_everybody(run_url: str, run_name: str, tmp_path: Path) -> None:
@@ -428,12 +440,12 @@ async def test_checkpoints_are_written_periodically_and_the_last_few_kept(
     await wait_until(lambda: not list((tmp_path / FOLDER).glob(".*")), "nothing half-written stays")
 
 
-async def test_the_tape_file_has_every_decision_in_order(run_url: str, run_name: str, tmp_path: Path) -> None:
+async def test_the_event_log_file_has_every_decision_in_order(run_url: str, run_name: str, tmp_path: Path) -> None:
     async with bench(run_url, make_spec(run_name), directory=tmp_path) as run:
         run.add("w", QUICK)
         await run.reach(3)
         await run.settle()
-    lines = tape_file(tmp_path)
+    lines = event_log_file(tmp_path)
     kinds = [line["kind"] for line in lines]
     assert kinds[:3] == ["joined", "init asked", "born"]
     assert all(line["reason"] and line["time"] > 0 for line in lines)
@@ -445,14 +457,14 @@ async def test_the_tape_file_has_every_decision_in_order(run_url: str, run_name:
     assert (tmp_path / FILE_NAME).stat().st_mode & 0o777 == 0o600
 
 
-async def test_stored_and_kept_tape_agree(run_url: str, run_name: str, tmp_path: Path) -> None:
+async def test_stored_and_kept_event_log_agree(run_url: str, run_name: str, tmp_path: Path) -> None:
     async with bench(run_url, make_spec(run_name), directory=tmp_path) as run:
         run.add("w", QUICK)
         await run.reach(2)
         await run.settle()
-        entries: Any = await run.redis.xrange(run.keys.tape)
+        entries: Any = await run.redis.xrange(run.keys.event_log)
         stored = [messages.unpack(fields[b"e"]) for _, fields in entries]
-        assert json.loads(json.dumps(stored)) == tape_file(tmp_path)[: len(stored)]
+        assert json.loads(json.dumps(stored)) == event_log_file(tmp_path)[: len(stored)]
 
 
 async def test_an_end_between_the_server_and_the_file_keeps_both_alike(
@@ -466,7 +478,7 @@ async def test_an_end_between_the_server_and_the_file_keeps_both_alike(
 
         async def slowly(writer: FencedWriter, transaction: Transaction) -> Written:
             written = await write(writer, transaction)
-            if run.synchronizer.tape.unstored:
+            if run.synchronizer.event_log.unstored:
                 run.synchronizer.end()
                 ended.set()
                 for _ in range(20):  # turns of the loop, in which the term would be cancelled
@@ -475,8 +487,8 @@ async def test_an_end_between_the_server_and_the_file_keeps_both_alike(
 
         monkeypatch.setattr(FencedWriter, "write", slowly)
         await ended.wait()
-    stored = [event async for event in tape(RunUrl.parse(run_url))]
-    assert json.loads(json.dumps(stored)) == tape_file(tmp_path)
+    stored = [event async for event in event_log(RunUrl.parse(run_url))]
+    assert json.loads(json.dumps(stored)) == event_log_file(tmp_path)
 
 
 # --- keys stay bounded ------------------------------------------------------------------------------------
@@ -565,7 +577,7 @@ async def test_whatever_point_it_dies_at_the_run_continues_with_the_same_bits(
         async with bench(run_url, spec, directory=tmp_path) as run:
             await run.reach(max(run.versions()) + 2)
             await run.settle()
-            versions = [(e["fragment"], e["version"]) for e in tape_file(tmp_path) if e["kind"] == "merged"]
+            versions = [(e["fragment"], e["version"]) for e in event_log_file(tmp_path) if e["kind"] == "merged"]
             assert len(versions) == len(set(versions))
             assert run.state.counts.get("ledger mismatches", 0) == 0
             assert not training.done()

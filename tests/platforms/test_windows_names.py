@@ -7,7 +7,7 @@ import pytest
 
 from anabranch.hook import catch_up_files
 from anabranch.hook.startup import sitecustomize
-from anabranch.identity.machine import is_location
+from anabranch.inspection.machine import is_location
 from anabranch.launch.ssh.packaging import local_environment
 
 

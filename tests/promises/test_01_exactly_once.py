@@ -22,7 +22,7 @@ from redis import Redis
 
 from anabranch._util.faults import POINTS
 from anabranch.merge.names import Codec
-from anabranch.orchestrator.reporting.tape import FILE_NAME
+from anabranch.orchestrator.reporting.event_log import FILE_NAME
 from anabranch.queue.client.scripts import FencedWriter, Transaction, Written
 from anabranch.queue.client.streams import send_command
 from anabranch.queue.client.url import RunUrl
@@ -138,13 +138,13 @@ async def to_the_end(stored: Stored, workers: dict[str, SyntheticWorker], script
 async def check_everything(
     stored: Stored, workers: dict[str, SyntheticWorker], script: Script, spec: RunSpec, *, resent: bool = False
 ) -> None:
-    lives.check_tape(await stored.tape(), script, resent=resent)
+    lives.check_event_log(await stored.event_log(), script, resent=resent)
     await lives.check_ledger(stored, workers, script)
     assert await stored.bits() == lives.expected_bits(spec, script)
 
 
 def check_file(path: Path) -> None:
-    """The tape in the run directory says nothing twice."""
+    """The event log in the run directory says nothing twice."""
     events = [json.loads(line) for line in path.read_text().splitlines()]
     merged = [(event["fragment"], event["version"]) for event in events if event["kind"] == "merged"]
     assert len(merged) == len(set(merged))
@@ -231,9 +231,9 @@ async def unscripted_story(
             await send_command(stored.redis, stored.keys, "pause")
             await wait_until(partial(_is_quiet, stored), "no round is open any more")
             await wait_until(partial(_balanced, stored, workers), "the books agree")
-        tape = await stored.tape()
-        lives.check_versions([event for event in tape if event["kind"] == "merged"])
-        refusals = [event["reason"] for event in tape if event["kind"] in lives.REFUSALS]
+        event_log = await stored.event_log()
+        lives.check_versions([event for event in event_log if event["kind"] == "merged"])
+        refusals = [event["reason"] for event in event_log if event["kind"] in lives.REFUSALS]
         assert not [reason for reason in refusals if not reason.startswith(("late", "stale"))], refusals
         assert await stored.count("ledger mismatches") == 0
 

@@ -62,9 +62,9 @@ async def test_a_stalled_leader_is_replaced_within_its_lease_and_stands_by(
             await replace_leader(second, stored, mother)
             await mother.signal(second, signal.SIGCONT)
             await said(second_dir, "no longer leading")
-            merged = [event for event in await stored.tape() if event["kind"] == "merged"]
+            merged = [event for event in await stored.event_log() if event["kind"] == "merged"]
             lives.check_versions(merged)
-            kinds = {event["kind"] for event in await stored.tape()}
+            kinds = {event["kind"] for event in await stored.event_log()}
             assert not kinds & {"gone", "rejected", "refused", "ledger mismatch", "timeline"}, "nobody noticed"
             for life in (first, second):
                 await mother.kill(life)
@@ -109,7 +109,7 @@ async def test_nobody_is_thought_dead_after_a_stall_without_a_standby(
                 await wait_until(lambda: time.monotonic() - stopped_at > STALLED_S, "it was away for long")
                 await mother.signal(life, signal.SIGCONT)
                 await stored.reach(max(await stored.versions()) + 3)
-                kinds = {event["kind"] for event in await stored.tape()}
+                kinds = {event["kind"] for event in await stored.event_log()}
                 assert not kinds & {"gone", "back", "rejected", "ledger mismatch"}
                 await mother.kill(life)
 
@@ -147,7 +147,9 @@ async def test_every_write_of_an_old_epoch_is_refused_inside_redis(run_url: str,
         assert term is not None
         global_model, context = term.global_model, term._context
         global_model.prepared[99] = await global_model.upload(replace(global_model.versions[0], claims={}))
-        batch_writer = BatchWriter(run.keys, term.core, global_model, run.synchronizer.tape, term._batch_writer.run)
+        batch_writer = BatchWriter(
+            run.keys, term.core, global_model, run.synchronizer.event_log, term._batch_writer.run
+        )
         old = FencedWriter(run.redis, run.keys, run.synchronizer.owner)
         old.epoch, old._number = context.writer.epoch, context.writer._number
         transactions = {  # before the leader notices that it is none any more, and forgets what it has prepared

@@ -75,13 +75,13 @@ async def test_with_always_nothing_acknowledged_is_lost(
 
 async def check_nothing_lost(stored: Stored, workers: dict[str, SyntheticWorker]) -> lives.Merged:
     """Returns whose contributions are in which version."""
-    tape = await stored.tape()
-    merged = lives.merged_of(tape, workers)
-    lives.check_versions([event for event in tape if event["kind"] == "merged"])
-    kinds = [event["kind"] for event in tape]
+    event_log = await stored.event_log()
+    merged = lives.merged_of(event_log, workers)
+    lives.check_versions([event for event in event_log if event["kind"] == "merged"])
+    kinds = [event["kind"] for event in event_log]
     assert kinds.count("joined") == len(workers)
     assert kinds.count("timeline") >= DEATHS, "each time members were told to compare"
-    assert not lives.odd(tape, merged)
+    assert not lives.odd(event_log, merged)
     assert not lives.imbalances(await stored.booked(), workers)
     return merged
 
@@ -206,10 +206,10 @@ async def test_a_payload_that_ran_out_is_asked_for_again(run_url: str, run_name:
         _lose_first_upload(forgetful, runs_out, lost)
         run.workers["forgetful"] = forgetful
         run.tasks["forgetful"] = run._group.create_task(forgetful.run(), name="worker forgetful")
-        await wait_until(lambda: run.tape("resend"), "it is asked again")
+        await wait_until(lambda: run.event_log("resend"), "it is asked again")
         await run.reach(2)
         assert len(lost) == 1
-        lives.check_versions(run.tape("merged"))
+        lives.check_versions(run.event_log("merged"))
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
@@ -255,12 +255,12 @@ async def test_a_full_server_opens_no_round_until_there_is_room(server_factory: 
         step = worker.step
         await wait_until(lambda: worker.step > step + 300, "it trains on while nothing can be written")
         assert run.state.next_round == next_round
-        assert not run.tape("gone"), "its heartbeats could not be written, either"
+        assert not run.event_log("gone"), "its heartbeats could not be written, either"
         for key in [key async for key in run.redis.scan_iter(match="ballast:*")]:
             await run.redis.delete(key)
         await wait_until(lambda: not run.state.full, "there is room again")
         await run.reach(max(run.versions()) + 2)
-        assert not run.tape("gone")
+        assert not run.event_log("gone")
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from redis.asyncio import Redis
 
-from anabranch.admin.operate import tape
+from anabranch.admin.operate import event_log
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.orchestrator.storage.restore import restore
 from anabranch.queue.client.connection import connect
@@ -33,7 +33,7 @@ def on(server: EmbeddedServer, run: str) -> str:
 
 async def rolled_back(run: Bench) -> str:
     """Wait for the note that a new timeline began; its reason."""
-    return str((await run.taped("timeline"))[-1]["reason"])
+    return str((await run.logged_events("timeline"))[-1]["reason"])
 
 
 async def take_part(run: Bench, *names: str) -> None:
@@ -73,17 +73,17 @@ async def test_a_leader_that_lives_puts_back_what_it_holds(
         await run.command("resume")
         await run.reach(max(versions) + 2)
         assert run.state.counts.get("ledger mismatches", 0) == 0
-        assert len(run.tape("joined")) == 2, "whoever holds the same bits keeps base and work"
+        assert len(run.event_log("joined")) == 2, "whoever holds the same bits keeps base and work"
 
 
-async def test_a_commit_that_was_decided_when_the_server_died_is_on_the_tape(
+async def test_a_commit_that_was_decided_when_the_server_died_is_in_the_event_log(
     server_factory: ServerFactory, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, write, deaths = server_factory(appendfsync="always"), FencedWriter.write, list[int]()
     async with bench(on(server, run_name), make_spec(run_name)) as run:
 
         async def dies_first(writer: FencedWriter, transaction: Transaction) -> Written:
-            merged = [event["version"] for event in run.synchronizer.tape.unstored if event["kind"] == "merged"]
+            merged = [event["version"] for event in run.synchronizer.event_log.unstored if event["kind"] == "merged"]
             if merged and min(merged) >= 2 and not deaths:
                 deaths.extend(merged)
                 await asyncio.to_thread(server.kill)
@@ -95,7 +95,7 @@ async def test_a_commit_that_was_decided_when_the_server_died_is_on_the_tape(
         await wait_until(lambda: deaths, "the server died before a commit was stored")
         await run.reach(max(deaths) + 2)
         await run.settle()
-    stored = [event async for event in tape(run.url)]
+    stored = [event async for event in event_log(run.url)]
     assert [event["id"] for event in stored] == list(range(1, len(stored) + 1))
     for fragment in range(2):
         versions = [e["version"] for e in stored if e["kind"] == "merged" and e["fragment"] == fragment]

@@ -124,7 +124,7 @@ async def test_killed_in_the_middle_of_a_save_the_one_before_is_there(
     spec = make_spec(run_name, checkpoint={"every_s": 0.1, "keep": 1000}, leader={"lease_s": 0.5})
     (tmp_path / "run.toml").write_text(spec.to_toml())
     directory = tmp_path / "run"
-    arguments = ["orchestrator", run_url, "--spec", str(tmp_path / "run.toml"), "--dir", str(directory), "--no-page"]
+    arguments = ["synchronizer", run_url, "--spec", str(tmp_path / "run.toml"), "--dir", str(directory), "--no-page"]
     with process(*arguments, environment={"ANABRANCH_FAIL_AT": "during checkpoint:2:kill"}) as child:
         async with worker(run_url):
             await wait_until(lambda: child.poll() is not None, "it is killed in its second save")

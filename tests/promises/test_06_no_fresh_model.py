@@ -20,7 +20,7 @@ import numpy as np
 
 from anabranch.merge.codecs import encode
 from anabranch.model import Float32
-from anabranch.orchestrator.reporting.tape import FILE_NAME
+from anabranch.orchestrator.reporting.event_log import FILE_NAME
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions
@@ -165,6 +165,6 @@ async def test_a_contribution_on_an_unknown_base_is_refused(run_url: str, run_na
 
 async def refused(run: Bench, reason: str) -> None:
     await wait_until(
-        lambda: [e["reason"] for e in run.tape("rejected") if e["name"] == "fresh"][-1:] == [reason],
-        f"{reason!r} is on the tape",
+        lambda: [e["reason"] for e in run.event_log("rejected") if e["name"] == "fresh"][-1:] == [reason],
+        f"{reason!r} is in the event log",
     )

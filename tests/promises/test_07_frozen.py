@@ -36,24 +36,26 @@ async def some_rounds(run: Bench, rounds: int = 3) -> None:
 
 
 def merged_of(run: Bench, incarnation: int) -> list[tuple[int, int]]:
-    """(fragment, version it was merged into) of what came of one life, as far as the tape is kept in memory."""
+    """(fragment, version it was merged into) of what came of one life, as far as the event log is kept in memory."""
     return [
-        (v["fragment"], e["version"] - 1)  # of a parcel, too
-        for e in run.tape("merged")
+        (v["fragment"], e["version"] - 1)  # of a push, too
+        for e in run.event_log("merged")
         for v in e["verdicts"]
         if v["applied"] and v["incarnation"] == incarnation
     ]
 
 
 async def books_are_closed(run: Bench, name: str) -> None:
-    await wait_until(lambda: any(e["name"] == name for e in run.tape("closed")), f"the books of {name} are closed")
+    await wait_until(
+        lambda: any(e["name"] == name for e in run.event_log("closed")), f"the books of {name} are closed"
+    )
 
 
 async def old_contribution_is_rejected(run: Bench, name: str, life: int) -> None:
-    """Wait for its outcome; the tape shows the reason."""
+    """Wait for its outcome; the event log shows the reason."""
 
     def outcomes() -> list[str]:
-        mine = [e for e in run.tape("rejected") if (e["name"], e["incarnation"]) == (name, life)]
+        mine = [e for e in run.event_log("rejected") if (e["name"], e["incarnation"]) == (name, life)]
         return [e["reason"] for e in mine]
 
     await wait_until(outcomes, f"the old contribution of {name} has its outcome")
@@ -93,11 +95,11 @@ async def test_frozen_until_it_was_given_up_it_comes_back_as_a_new_life(run_url:
             await wait_until(lambda: frozen.was_stopped, "it is frozen")
             life = life_of(run, "w")
             await books_are_closed(run, "w")
-            assert "w: no heartbeat for" in (await run.taped("gone"))[0]["reason"]
+            assert "w: no heartbeat for" in (await run.logged_events("gone"))[0]["reason"]
             await some_rounds(run)
             frozen.send_signal(signal.SIGCONT)
             over = f"w sent a message as incarnation {life}, which has ended"
-            await wait_until(lambda: any(e["reason"] == over for e in run.tape("told closed")), "it is told")
+            await wait_until(lambda: any(e["reason"] == over for e in run.event_log("told closed")), "it is told")
             await wait_until(lambda: life_of(run, "w") > life, "it joins again under its name")
             await wait_until(lambda: merged_of(run, life_of(run, "w")), "it takes part again")
         [ledger] = [d for d in run.state.departed if d.incarnation == life]

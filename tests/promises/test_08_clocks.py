@@ -33,7 +33,7 @@ SKEW = Path(__file__).parent / "skew"
 PACKAGE = Path(anabranch.__file__).parent
 #: The only functions that may ask what time it is, and why.
 REMARKS = {
-    ("orchestrator/reporting/tape.py", "stamp"),  # when an event happened, for people
+    ("orchestrator/reporting/event_log.py", "stamp"),  # when an event happened, for people
     ("orchestrator/storage/batch_writer.py", "_current_status"),  # the instants of curves, for people
     ("orchestrator/web/answers.py", "current_status"),  # now, beside the times of events
     ("orchestrator/reporting/alerts.py", "_alert"),  # when it was told
@@ -62,8 +62,8 @@ REMARKS = {
     ("workers/data/chat_tokens.py", "_key"),  # the same, for conversations
     ("frontends/huggingface/checkpoints.py", "_complete_checkpoints"),  # whether one was written again
     ("frontends/huggingface/checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
-    ("identity/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
-    ("identity/trials/saved_state.py", "_read_clocks"),  # the same
+    ("inspection/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
+    ("trials/saved_state.py", "_read_clocks"),  # the same
     # These tell a file's version by its time, or compare times of one machine and its disk, never of two machines.
     ("commands/estimate/measuring.py", "run"),
     ("commands/estimate/measuring.py", "_saved_bytes"),
@@ -143,13 +143,13 @@ async def decisions(url: RunUrl, offs: tuple[float, ...]) -> tuple[list[Any], li
             ]
             await stored.reach(LAST)
             shown = [await asyncio.to_thread(minutes_off, child) for child in children]
-            tape = await stored.tape()
-            lives.check_tape(tape, script)
+            event_log = await stored.event_log()
+            lives.check_event_log(event_log, script)
             names = {m.incarnation: m.name for m in running.state.members.values()}
             bits = await stored.bits()
             assert all(m.live for m in running.state.members.values())
             assert [60.0 * minutes for minutes in shown] == list(offs), "the clocks were really that wrong"
-        merged = [_without_timing(event, names) for event in tape if event["kind"] == "merged"]
+        merged = [_without_timing(event, names) for event in event_log if event["kind"] == "merged"]
         return sorted(merged, key=lambda m: (m[0], m[1])), bits
 
 

@@ -17,7 +17,6 @@ from pathlib import Path
 
 import pytest
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.queue.client.url import RunUrl
 from anabranch.spec import RunSpec
@@ -61,7 +60,7 @@ KEPT_BRIEFLY: dict[str, float] = {
     "reporting.history.MEMBER_ROWS": 4,
     "reporting.history.RATE_WINDOW_S": 2.0,
     "reporting.history.WRITE_EVERY_S": 0.5,
-    "reporting.tape._RECENT": 20,
+    "reporting.event_log._RECENT": 20,
 }
 
 
@@ -154,7 +153,7 @@ async def busy(url: str, directory: Path, rounds: int, incarnations: int) -> Met
         for number in range(RESIDENTS):
             run.add(f"resident-{number}", Pace(step_s=0.005))
         guests, meter = Guests(run, rounds, incarnations), Meter(run.redis, run.keys)
-        async with compat.TaskGroup() as group:
+        async with asyncio.TaskGroup() as group:
             for number in range(GUESTS_AT_ONCE):
                 group.create_task(guests.host(), name=f"host {number}")
             for sample in range(1, SAMPLES + 1):

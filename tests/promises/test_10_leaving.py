@@ -73,7 +73,7 @@ async def leaves_in_a_pause(run: Bench, run_url: str, name: str) -> int:
         [incarnation] = trained()
         worker.send_signal(signal.SIGTERM)
         await ends_with(worker, 0)
-    await wait_until(lambda: any(e["name"] == name for e in run.tape("gone")), "its farewell is read")
+    await wait_until(lambda: any(e["name"] == name for e in run.event_log("gone")), "its farewell is read")
     fragments, verifying = run.state.fragments, run.state.verifying
     here = [incarnation in f.in_hand or (incarnation, f.index) in verifying for f in fragments]
     assert all(here), "its farewell contributions came before its farewell"
@@ -84,13 +84,13 @@ async def test_the_last_workers_farewell_contributions_are_merged(run_url: str, 
     async with bench(run_url, make_spec(run_name, rounds={"quorum": 1})) as run:
         await leaves_in_a_pause(run, run_url, "w")
         await run.command("resume")
-        await wait_until(lambda: run.tape("closed"), "its books are closed")
+        await wait_until(lambda: run.event_log("closed"), "its books are closed")
         ledger = run.state.departed[0]
         assert (ledger.left, ledger.lost) == (True, 0)
         assert ledger.processed == ledger.applied + ledger.rejected + ledger.discarded
-        last_rounds = {e["round"] for e in run.tape("opened") if e["reason"] == FAREWELL}
+        last_rounds = {e["round"] for e in run.event_log("opened") if e["reason"] == FAREWELL}
         assert len(last_rounds) == 2, "one for each fragment"
-        assert last_rounds <= {e["round"] for e in run.tape("merged")}
+        assert last_rounds <= {e["round"] for e in run.event_log("merged")}
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
@@ -100,8 +100,10 @@ async def test_below_the_quorum_farewell_contributions_wait_for_the_others(run_u
         run.add("stays")
         incarnation = await leaves_in_a_pause(run, run_url, "leaves")
         await run.command("resume")
-        await wait_until(lambda: run.tape("closed"), "its books are closed")
-        last = [e for e in run.tape("merged") if any(v["incarnation"] == incarnation for v in e["verdicts"])][-2:]
+        await wait_until(lambda: run.event_log("closed"), "its books are closed")
+        last = [e for e in run.event_log("merged") if any(v["incarnation"] == incarnation for v in e["verdicts"])][
+            -2:
+        ]
         assert all(len(e["verdicts"]) == 2 and all(v["applied"] for v in e["verdicts"]) for e in last)
         assert {e["fragment"] for e in last} == {0, 1}
         assert run.state.departed[0].lost == 0
@@ -117,7 +119,7 @@ async def test_a_step_that_is_longer_than_the_drain_is_dropped(run_url: str, run
             worker.send_signal(signal.SIGTERM)
             await ends_with(worker, 0)
             assert 0.9 <= time.monotonic() - asked_at < LONG_S / 4, "it had half of the time, then said farewell"
-        await wait_until(lambda: run.tape("closed"), "its books are closed")
+        await wait_until(lambda: run.event_log("closed"), "its books are closed")
         ledger = run.state.departed[0]
         assert ledger.left
         assert ledger.processed == QUICK_STEPS * TOKENS, "the step that was dropped is not counted"
@@ -160,7 +162,7 @@ async def test_a_crash_is_no_farewell(run_url: str, run_name: str) -> None:
         crash = {"ANABRANCH_FAIL_AT": "worker before upload:3:raise"}
         with process("worker", run_url, "--name", "w", environment=crash) as worker:
             await ends_with(worker, 1)
-        assert (await run.taped("gone"))[0]["reason"].startswith("w: no heartbeat for")
+        assert (await run.logged_events("gone"))[0]["reason"].startswith("w: no heartbeat for")
 
 
 async def test_a_crash_while_leaving_is_a_crash(run_url: str, run_name: str) -> None:
@@ -199,7 +201,7 @@ async def test_a_synchronizer_finishes_the_merge_under_way_and_gives_the_lease_b
     url = RunUrl.parse(run_url)
     keys, redis = Keys(url.run), connect(url, name="test")
     directory = tmp_path / "run"
-    arguments = ["orchestrator", run_url, "--spec", spec_file(spec, tmp_path), "--dir", str(directory), "--no-page"]
+    arguments = ["synchronizer", run_url, "--spec", spec_file(spec, tmp_path), "--dir", str(directory), "--no-page"]
     environment = {"ANABRANCH_FAIL_AT": "after merge:4:stop"}
     try:
         with process(*arguments, environment=environment) as leader, process("worker", run_url, "--name", "w"):
@@ -229,7 +231,7 @@ async def goes_on(run: Bench) -> None:
 
 async def test_a_second_signal_stops_a_synchronizer_at_once(run_url: str, run_name: str, tmp_path: Path) -> None:
     spec = make_spec(run_name)
-    arguments = ["orchestrator", run_url, "--spec", spec_file(spec, tmp_path), "--no-page"]
+    arguments = ["synchronizer", run_url, "--spec", spec_file(spec, tmp_path), "--no-page"]
     environment = {"ANABRANCH_FAIL_AT": "after merge:2:stop"}
     with process(*arguments, environment=environment) as leader, process("worker", run_url, "--name", "w"):
         await frozen(leader)

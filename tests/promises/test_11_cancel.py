@@ -20,7 +20,6 @@ import pytest
 import uvloop
 from redis.asyncio import Redis
 
-from anabranch._util import compat
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.retries import persist
 from anabranch.queue.client.streams import StreamReader
@@ -104,7 +103,7 @@ async def call(commands: Commands, tally: Tally, generator: random.Random) -> No
         tally.begun += 1
         number, started = tally.begun, time.monotonic()
         try:
-            async with compat.timeout(deadline_s):
+            async with asyncio.timeout(deadline_s):
                 own = await persist(partial(kind, number), "test", log)
         except TimeoutError:
             tally.cancelled += 1
@@ -121,7 +120,7 @@ async def cancel_often(url: RunUrl, seed: int) -> Tally:
     try:
         commands, tally = Commands(redis), Tally()
         await commands.prepare()
-        async with compat.timeout(ENOUGH_S), compat.TaskGroup() as group:
+        async with asyncio.timeout(ENOUGH_S), asyncio.TaskGroup() as group:
             for caller in range(CALLERS):
                 group.create_task(call(commands, tally, random.Random(f"{seed}/{caller}")))
         return tally
@@ -131,7 +130,7 @@ async def cancel_often(url: RunUrl, seed: int) -> Tally:
 
 @pytest.mark.parametrize("loops", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_a_cancelled_command_leaves_its_reply_to_nobody(run_url: str, seed: int, loops: Loops) -> None:
-    with compat.Runner(loop_factory=loops) as runner:
+    with asyncio.Runner(loop_factory=loops) as runner:
         tally = runner.run(cancel_often(RunUrl.parse(run_url), seed))
     assert not tally.wrong, f"seed {seed}: {', '.join(tally.wrong)} got another's reply"
     assert tally.cancelled >= CANCELLED

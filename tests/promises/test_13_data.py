@@ -25,7 +25,7 @@ from anabranch._util.shuffle import Indices, item_order
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.state import DataQueue
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.records import read_tape
+from anabranch.queue.protocol.records import read_event_log
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace, SharedItems, SyntheticWorker
 from tests.support.checkpoints import complete_checkpoints
@@ -79,8 +79,8 @@ def delivered_by(folder: Path, name: str) -> bool:
     return path.exists() and path.stat().st_size > 0
 
 
-async def tape_of(stored: Stored, kind: str) -> list[dict[str, Any]]:
-    return [event for event in await read_tape(stored.redis, stored.keys, 0) if event["kind"] == kind]
+async def event_log_of(stored: Stored, kind: str) -> list[dict[str, Any]]:
+    return [event for event in await read_event_log(stored.redis, stored.keys, 0) if event["kind"] == kind]
 
 
 async def stopped(stored: Stored) -> bool:
@@ -111,7 +111,7 @@ async def test_a_storm_of_killing_and_joining_over_one_epoch(
     spec, url = spec_of(run_name), RunUrl.parse(run_url)
     (tmp_path / "run.toml").write_text(spec.to_toml())
     lead = (
-        "orchestrator",
+        "synchronizer",
         run_url,
         "--spec",
         str(tmp_path / "run.toml"),
@@ -144,12 +144,12 @@ async def test_a_storm_of_killing_and_joining_over_one_epoch(
             await wait_until(lambda: leader.poll() is not None, "the epoch is done and the run stops")
             assert await stopped(stored)
             times = Counter(delivered(tmp_path))
-            check_every_item(times, await tape_of(stored, "redone"), spec.seed)
+            check_every_item(times, await event_log_of(stored, "redone"), spec.seed)
             core = await stored.core()
             assert core is not None
             data = core["data"]
             assert (data["done"], data["left"], data["returned"]) == (-(-ITEMS // LENGTH), {}, [])
-            assert len(await tape_of(stored, "epoch")) == 1
+            assert len(await event_log_of(stored, "epoch")) == 1
             assert await stored.count("ledger mismatches") == 0
             # Whoever came too late to take part waits for somebody who leads, as it should: that is not waited for.
             took_part = [child for name, child in alive.items() if delivered_by(tmp_path, name)]
@@ -203,7 +203,7 @@ async def test_who_is_stopped_and_started_again_goes_on_where_it_was(run_url: st
             await wait_until(done.done, "it trains and leaves in order")
             await done
             await wait_until(lambda: not run.state.members, "its books are closed")
-            assert not run.tape("redone")
+            assert not run.event_log("redone")
     assert set(plate.times.values()) == {1}
     assert plate.times.total() == ITEMS
 

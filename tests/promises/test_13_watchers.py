@@ -20,7 +20,6 @@ from aiohttp import ClientError, ClientSession
 from playwright.async_api import Browser
 from prometheus_client.parser import text_string_to_metric_families
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.admin.operate import status
 from anabranch.orchestrator.options import PageOptions
@@ -122,14 +121,14 @@ async def come_again(clients: list[socket.socket], port: int) -> None:
         await asyncio.sleep(1.0)
 
 
-async def fill_tape(url: RunUrl, events: int) -> None:
+async def fill_event_log(url: RunUrl, events: int) -> None:
     """A run that has been going on for long."""
     redis, keys = connect(url, name="test"), Keys(url.run)
     for start in range(0, events, 1000):
         pipeline = redis.pipeline(transaction=False)
         for number in range(start + 1, start + 1001):
             event = {"id": number, "time": 1.7e9 + number, "kind": "merged", "reason": "all arrived: 2 of 2"}
-            pipeline.xadd(keys.tape, {"e": pack(event)})
+            pipeline.xadd(keys.event_log, {"e": pack(event)})
         await pipeline.execute()
     await redis.aclose()
 
@@ -167,11 +166,15 @@ async def led(url: RunUrl, folder: Path, size: int, paces: list[Pace]) -> AsyncI
     """`size`: parameters of each of eight fragments."""
     port = reserved_port()
     settings = [
-        'task.name="synthetic"', f"task.options={{tensors=8,size={size}}}", "rounds.fragments=8",
-        "rounds.inner_steps=32", "limits.tape_length=200000", "workers.heartbeat_s=5",
-    ]  # fmt: skip
+        'task.name="synthetic"',
+        f"task.options={{tensors=8,size={size}}}",
+        "rounds.fragments=8",
+        "rounds.inner_steps=32",
+        "limits.tape_length=200000",
+        "workers.heartbeat_s=5",
+    ]
     overrides = [word for setting in settings for word in ("--set", setting)]
-    command = ["orchestrator", str(url), "--page-port", str(port), "--dir", str(folder), *overrides]
+    command = ["synchronizer", str(url), "--page-port", str(port), "--dir", str(folder), *overrides]
     async with AsyncExitStack() as stack:
         log = stack.enter_context((folder / "log").open("wb"))
         child = await asyncio.create_subprocess_exec(
@@ -180,7 +183,7 @@ async def led(url: RunUrl, folder: Path, size: int, paces: list[Pace]) -> AsyncI
         stack.push_async_callback(child.wait)
         stack.callback(child.kill)
         http = await stack.enter_async_context(ClientSession())
-        group = await stack.enter_async_context(compat.TaskGroup())
+        group = await stack.enter_async_context(asyncio.TaskGroup())
         crew = [SyntheticWorker(url, f"w{number:03}", pace) for number, pace in enumerate(paces)]
         tasks = [group.create_task(worker.run(), name=worker.client.identity.name) for worker in crew]
 
@@ -203,7 +206,7 @@ async def test_the_page_of_a_large_old_run_opens_at_once(
     server_factory: ServerFactory, run_name: str, tmp_path: Path, seed: int
 ) -> None:
     url = RunUrl.parse(f"{server_factory().url}?run={run_name}")
-    await fill_tape(url, EVENTS)
+    await fill_event_log(url, EVENTS)
     paces = [Pace(step_s=0.2 if number < 8 else 1e6) for number in range(MEMBERS)]
     async with led(url, tmp_path, 65_536, paces) as run, launched() as browser:
         opens = sorted([await opening_s(browser, run.address) for _ in range(OPENED)])

@@ -89,8 +89,8 @@ async def test_a_standby_without_a_copy_begins_no_new_model(
                 assert "without initializing a new model" in last_words(second_dir)
                 await mother.signal(first, signal.SIGCONT)
                 await stored.reach(max(before) + 2)
-            born = [event for event in await stored.tape() if event["kind"] == "born"]
-            assert not born, "the tape begins with the restored run"
+            born = [event for event in await stored.event_log() if event["kind"] == "born"]
+            assert not born, "the event log begins with the restored run"
             await mother.kill(first)
 
 
@@ -100,9 +100,9 @@ async def test_entries_that_an_older_copy_brings_back_are_not_booked_again(run_u
         client, sent = run.add("w", Pace(step_s=0.003)).client, list[Message]()
         post = client.connection.post
 
-        async def noted(message: Message, schema: int) -> None:
+        async def noted(message: Message) -> None:
             sent.append(message)
-            await post(message, schema)
+            await post(message)
 
         change_line(client, "post", noted)
         await run.reach(OUTCOMES_KEPT + 3)
@@ -110,7 +110,7 @@ async def test_entries_that_an_older_copy_brings_back_are_not_booked_again(run_u
         assert len(old) >= 4, "of two versions of two fragments"
         for message in old:
             await run.post("w", message)
-        await wait_until(lambda: _told_again(run.tape("settled")) >= len(old), "they are read")
+        await wait_until(lambda: _told_again(run.event_log("settled")) >= len(old), "they are read")
         await run.reach(max(run.versions()) + 2)
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
@@ -126,6 +126,6 @@ async def test_what_a_copy_takes_the_place_of_is_gone(run_url: str, run_name: st
         await run.reach(2)
         await run.redis.set(run.keys.epoch, "0:nobody")  # as if the server had lost all since
         await run.redis.hincrby(run.keys.state, "broadcast", -5)
-        assert "restored from this synchronizer's memory" in (await run.taped("timeline"))[-1]["reason"]
+        assert "restored from this synchronizer's memory" in (await run.logged_events("timeline"))[-1]["reason"]
         await run.reach(max(run.versions(), default=2) + 2)
         assert not await orphans(run.redis, run.keys)

@@ -1,7 +1,8 @@
 """Records this release for the tests of all later ones: `make record-release FORMAT=N`.
 
-It writes `offered_N.json` with whatever the release offers anew, and `format_N.tar.xz` with a host's folder in which
-a plain loop has done one job and a half. `releases.json` lists them. A release that keeps the format replaces both.
+It writes `format_N.tar.xz` with a host's folder in which a plain loop has done one job and a half, and
+`format_N_lockstep.tar.xz` with half a job in lockstep. It lists them in `releases.json`. A release that keeps the
+format replaces those archives.
 """
 
 import json
@@ -13,13 +14,12 @@ from pathlib import Path
 
 from anabranch._version import VERSION
 from anabranch.queue.protocol.messages import SCHEMA
-from scripts.reference import API
-from tests.support import offers
 from tests.support.up import up
 
 HERE = Path(__file__).parent
 INDEX = HERE / "releases.json"
 SCRIPT = HERE / "programs/half_loop_8.py"
+LOCKSTEP = ("--set", "job.method=lockstep")
 
 
 def recorded():
@@ -27,30 +27,33 @@ def recorded():
     return json.loads(INDEX.read_text())
 
 
-def write_offers(number):
-    paths = [f"anabranch.{name}" for names in API.values() for name in names]
-    today = offers.without_imports() | {"api": offers.api(paths)}
-    target = HERE / f"offered_{number}.json"
-    for file in set(HERE.glob("offered_*.json")) - {target}:
-        for section, entries in json.loads(file.read_text()).items():
-            if section in today:
-                today[section] = {key: entry for key, entry in today[section].items() if entries.get(key) != entry}
-    target.write_text(json.dumps(today, indent=1, sort_keys=True) + "\n")
-
-
-def write_run_folder(number):
-    """Return the held-out loss of the finished job."""
+def train(archive, rates, *settings, interrupts):
+    """Launch the script at each rate on one host, and return the first job's held-out loss."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        with up(folder / "run", "--stay", popen=subprocess.Popen) as host:
+        outputs = []
+        with up(folder / "run", "--stay", *settings, popen=subprocess.Popen) as host:
             command = [sys.executable, "-m", "anabranch", "launch", host.url, sys.executable, str(SCRIPT)]
-            finished = subprocess.run([*command, "0.01"], cwd=folder, stdout=subprocess.PIPE, text=True, check=True)
-            (folder / "interrupt").touch()
-            subprocess.run([*command, "0.02"], cwd=folder, stdout=subprocess.DEVNULL, check=False)
+            for rate in rates:
+                is_whole = rate != interrupts
+                if not is_whole:
+                    (folder / "interrupt").touch()
+                done = subprocess.run([*command, rate], cwd=folder, stdout=subprocess.PIPE, text=True, check=is_whole)
+                outputs.append(done.stdout)
             assert host.end() == 0, host.log.read_text()
-        with tarfile.open(HERE / f"format_{number}.tar.xz", "w:xz") as archive:
-            archive.add(folder / "run", "run")
-    return json.loads(finished.stdout.splitlines()[-1])["loss"]
+        if archive:
+            with tarfile.open(HERE / archive, "w:xz") as stored:
+                stored.add(folder / "run", "run")
+    return json.loads(outputs[0].splitlines()[-1])["loss"]
+
+
+def write_run_folders(number):
+    """Return the held-out losses of the finished job, and of the one in lockstep if nothing interrupts it."""
+    train(f"format_{number}_lockstep.tar.xz", ["0.02"], *LOCKSTEP, interrupts="0.02")
+    return {
+        "loss": train(f"format_{number}.tar.xz", ["0.01", "0.02"], interrupts="0.02"),
+        "lockstep_loss": train(None, ["0.02"], *LOCKSTEP, interrupts=None),
+    }
 
 
 def main(argument):
@@ -59,8 +62,7 @@ def main(argument):
     if not argument.isdecimal() or int(argument) < newest:
         sys.exit(f"FORMAT={argument}: expected this release's run format, which is at least {newest}")
     number = int(argument)
-    write_offers(number)
-    release = {"version": VERSION, "format": number, "schema": SCHEMA, "loss": write_run_folder(number)}
+    release = {"version": VERSION, "format": number, "schema": SCHEMA, **write_run_folders(number)}
     releases = [earlier for earlier in releases if earlier["format"] != number]
     INDEX.write_text(json.dumps([*releases, release], indent=1) + "\n")
 

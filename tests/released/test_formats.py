@@ -53,19 +53,39 @@ class Release(NamedTuple):
 
 RELEASES = [
     Release(
-        "format_1.tar.xz", 41_381, 19_504, 2.465682625770569, [39, 38, 38], "0-48f1abf2", (5, 4, 1),
+        "format_1.tar.xz",
+        41_381,
+        19_504,
+        2.465682625770569,
+        [39, 38, 38],
+        "0-48f1abf2",
+        (5, 4, 1),
         "5e53aa5212ff11f4fddb1aa0ddfbb82922111bcedf7282c88bcd3a7c28255304",
     ),
     Release(
-        "format_2.tar.xz", 127_520, 45_152, 2.303299307823181, [21] * 6 + [20] * 2, "0-ddbf3003", (20, 14, 6),
+        "format_2.tar.xz",
+        127_520,
+        45_152,
+        2.303299307823181,
+        [21] * 6 + [20] * 2,
+        "0-ddbf3003",
+        (20, 14, 6),
         "545a8ab48157235b918b04a395b876e8be728bc1ba0bf58622cde30b01bdeb92",
     ),
     Release(
-        "format_4.tar.xz", 1_031_936, 45_152, 0.5734129101037979, [17] * 5 + [16] * 3, "0-c5970c6a", (174, 443, 1009),
-        "9b1a4f60f9297780251be51b51e144717c1a79620d45acceed62fcde01ccdbf7", "auto", 786_052,
+        "format_4.tar.xz",
+        1_031_936,
+        45_152,
+        0.5734129101037979,
+        [17] * 5 + [16] * 3,
+        "0-c5970c6a",
+        (174, 443, 1009),
+        "9b1a4f60f9297780251be51b51e144717c1a79620d45acceed62fcde01ccdbf7",
+        "auto",
+        786_052,
         ("task.options.data=text", "task.options.total_tokens=0", "data.epochs=400"),
     ),
-]  # fmt: skip
+]
 
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.archive)
@@ -94,8 +114,8 @@ async def test_a_checkpoint_of_it_is_restored_into_another_server(folder, releas
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["tape"], " tokens lost"),
-        (["replay", "decisions"], "identical: "),
+        (["events"], " tokens lost"),
+        (["replay", "decisions", "--list"], '"decision": "Merge"'),
         (["sample", "--prompt", "def "], "def "),
         (["export", "OUT", "--format", "safetensors"], "model.safetensors"),
         (["report", "--out", "OUT"], "OUT"),

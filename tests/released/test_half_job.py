@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from tests.support.up import up
-from tests.support.zygote import run
 
 HERE = Path(__file__).parent
 
@@ -23,12 +22,6 @@ def folder(tmp_path):
     for name in ("port", "page-port", "payloads-port"):  # Another test may have them by now.
         (tmp_path / "run" / name).unlink()
     return tmp_path / "run"
-
-
-@pytest.mark.processes
-def test_its_decisions_replay(folder):
-    done = run([sys.executable, "-m", "anabranch", "replay", "decisions", str(folder)], timeout=120, text=True)
-    assert (done.returncode, "identical: " in done.stdout) == (0, True), done.stderr
 
 
 @pytest.mark.timeout(400)

@@ -14,25 +14,26 @@ from pathlib import Path
 
 import pytest
 
-from tests.host.scheduler.machines import command, from_page, jobs_in
+from tests.host.scheduler.machines import from_page, jobs_in
 from tests.released import record
-from tests.support.canaries import found_below
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
 
 HERE = Path(__file__).parent
 
-RECORDED = [(f"format_{one['format']}.tar.xz", record.SCRIPT.name, one["loss"], False) for one in record.recorded()]
-# Each of these costs two cold starts of torch. CI launches the oldest scrubbed folder and the two newest.
-LAUNCHED_IN_CI = [("format_8.tar.xz", "half_loop_8.py", 0.2248, True), *RECORDED[-2:]]
+RECORDED = [(f"format_{one['format']}.tar.xz", record.SCRIPT.name, one["loss"]) for one in record.recorded()]
+# Each of these costs two cold starts of torch. CI launches one with unsealed outlines and the two newest.
+LAUNCHED_IN_CI = [("format_8.tar.xz", "half_loop_8.py", 0.2248), *RECORDED[-2:]]
 LAUNCHED_FOR_A_RELEASE = [
-    ("format_7.tar.xz", "half_loop.py", 0.2257, False),
-    ("format_8.tar.xz", "half_loop_8.py", 0.2248, False),
-    ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
-    ("format_12.tar.xz", "half_loop_8.py", 0.2273, False),
-    ("format_17_first.tar.xz", "half_loop_8.py", 0.2259, False),
+    ("format_7.tar.xz", "half_loop.py", 0.2257),
+    ("format_8.tar.xz", "half_loop_8.py", 0.2248),
+    ("format_11.tar.xz", "half_loop_8.py", 0.2279),
+    ("format_12.tar.xz", "half_loop_8.py", 0.2273),
+    ("format_17_first.tar.xz", "half_loop_8.py", 0.2259),
     *RECORDED[:-2],
 ]
+# These hosts had not announced their last steps yet.
+ANNOUNCED_STEPS = {"format_16.tar.xz": 99, "format_17.tar.xz": 98}
 
 
 def unpack(archive, folder):
@@ -40,6 +41,13 @@ def unpack(archive, folder):
         stored.extractall(folder, filter="data")
     for file in (folder / "run").glob("*port"):  # Another test may have them by now.
         file.unlink()
+
+
+def launch(host, script, rate):
+    words = [sys.executable, "-m", "anabranch", "launch", host.url, sys.executable, HERE / "programs" / script]
+    done = subprocess.run([*words, rate], capture_output=True, text=True, timeout=180)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
 
 
 @pytest.mark.processes
@@ -50,8 +58,7 @@ def test_the_host_resumes_the_second_job_and_keeps_the_first(tmp_path, archive):
         # `anabranch status` could still show what the earlier release has stored.
         wait_until_sync(lambda: from_page(host, "status")["leader"], "the host leads")
         job = from_page(host, "status")["job"]
-        stored_step = 99 if archive == "format_16.tar.xz" else 100  # That host had not announced its last step.
-        assert (job["step"], job["steps"]) == (stored_step, 200)
+        assert (job["step"], job["steps"]) == (ANNOUNCED_STEPS.get(archive, 100), 200)
         assert host.end() == 0
     assert [job["state"] for job in jobs_in(tmp_path / "run")] == ["finished", "training"]
 
@@ -59,27 +66,30 @@ def test_the_host_resumes_the_second_job_and_keeps_the_first(tmp_path, archive):
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    ("archive", "script", "loss", "is_scrubbed"),
+    ("archive", "script", "loss"),
     [*LAUNCHED_IN_CI, *(pytest.param(*case, marks=pytest.mark.release) for case in LAUNCHED_FOR_A_RELEASE)],
     ids=lambda value: str(value).partition(".")[0],
 )
 @pytest.mark.processes  # Under `warm`, the zygote's modules would count as code that the stored job lacks.
-def test_each_script_gets_its_job(tmp_path, archive, script, loss, is_scrubbed):
+def test_each_script_gets_its_job(tmp_path, archive, script, loss):
     unpack(archive, tmp_path)
-    if is_scrubbed:
-        unkeyed = {"the argument": "a7e46abf16", "the script": "90d615f339", "the order of the rows": "order of 64"}
-        assert found_below(tmp_path / "run", unkeyed).keys() == unkeyed.keys()
-        command("scrub", tmp_path / "run")
-        assert not found_below(tmp_path / "run", unkeyed)
-
-    def launch(rate):
-        words = [sys.executable, "-m", "anabranch", "launch", host.url, sys.executable, HERE / "programs" / script]
-        done = subprocess.run([*words, rate], capture_output=True, text=True, timeout=180)
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout.splitlines()[-1])
-
     with up(tmp_path / "run", "--stay") as host:
-        continued, served = launch("0.02"), launch("0.01")
+        continued, served = launch(host, script, "0.02"), launch(host, script, "0.01")
         assert host.end() == 0
     assert (len(continued["examples"]), continued["last_step"], served["loss"]) == (1600, 200, loss)
     assert [job["state"] for job in jobs_in(tmp_path / "run")] == ["finished"] * 2
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "release", [one for one in record.recorded() if "lockstep_loss" in one], ids=lambda one: f"format_{one['format']}"
+)
+@pytest.mark.processes
+def test_a_job_in_lockstep_continues_with_its_optimizer(tmp_path, release):
+    unpack(f"format_{release['format']}_lockstep.tar.xz", tmp_path)
+    with up(tmp_path / "run", "--stay") as host:
+        continued = launch(host, record.SCRIPT.name, "0.02")
+        assert host.end() == 0
+    assert len(continued["examples"]) <= 1600
+    assert (continued["last_step"], continued["loss"]) == (200, pytest.approx(release["lockstep_loss"], abs=2e-4))

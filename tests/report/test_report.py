@@ -13,11 +13,11 @@ import pyarrow.parquet as pq
 import pytest
 from typer.testing import CliRunner
 
-from anabranch.admin.operate import happened, obeyed, tape
+from anabranch.admin.operate import event_log, happened, obeyed
 from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.orchestrator.reporting import history
-from anabranch.orchestrator.reporting.tape import ROUTINE, events_in
+from anabranch.orchestrator.reporting.event_log import ROUTINE, events_in
 from anabranch.queue.client.url import RunUrl
 from anabranch.report import EVENTS_SHOWN, _section, collect, render
 from anabranch.terminal.spreadsheets import EVENT_COLUMNS, write_events
@@ -36,7 +36,7 @@ async def record(run_url: str, run_name: str, folder: Path) -> None:
         run.add("good", Pace(step_s=0.005))
         run.add("evil", Pace(step_s=0.005)).client.identity = Identity("evil", label=EVIL)
         await run.reach(3)
-        await wait_until(lambda: len(run.tape("joined")) == 2, "both are there")
+        await wait_until(lambda: len(run.event_log("joined")) == 2, "both are there")
         term = run.synchronizer.term
         assert term is not None
         await wait_until(lambda: len(term.history.run.rows) > 2, "there are curves")
@@ -69,9 +69,9 @@ async def test_two_runs_stand_side_by_side_in_one_file(run_url: str, run_name: s
         assert shown.complaints == []
 
 
-async def test_the_tape_from_the_server_and_from_files(run_url: str, run_name: str, tmp_path: Path) -> None:
+async def test_the_event_log_from_the_server_and_from_files(run_url: str, run_name: str, tmp_path: Path) -> None:
     await record(run_url, run_name, tmp_path)
-    kept = [event async for event in tape(RunUrl.parse(run_url))]
+    kept = [event async for event in event_log(RunUrl.parse(run_url))]
     assert kept == list(events_in(tmp_path))
     rare = [event for event in kept if event["kind"] not in ROUTINE]
     assert 2 < len(rare) < len(kept)
@@ -124,7 +124,7 @@ def test_tables_have_no_formulas(tmp_path: Path) -> None:
     (tmp_path / "tape.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
 
     def run(*words: str) -> str:
-        result = CliRunner().invoke(app, ["tape", str(tmp_path), *words])
+        result = CliRunner().invoke(app, ["events", str(tmp_path), *words])
         assert result.exit_code == 0, result.output
         return result.output
 

@@ -26,9 +26,33 @@ from tests.support.wait import wait_until
 
 NAME = "mallory"
 VALUES = [
-    0, 1, -1, 7, 2**31, 2**40, 2**48, 2**53, 2**63 - 1, 0.5, -1e300, float("nan"), float("inf"), True, None, "", "x",
-    "\x1b[2J", "a" * 3000, b"", bytes(32), [], {}, [0] * 2000, [[[[]]]], {"a": {"b": 1}},
-]  # fmt: skip
+    0,
+    1,
+    -1,
+    7,
+    2**31,
+    2**40,
+    2**48,
+    2**53,
+    2**63 - 1,
+    0.5,
+    -1e300,
+    float("nan"),
+    float("inf"),
+    True,
+    None,
+    "",
+    "x",
+    "\x1b[2J",
+    "a" * 3000,
+    b"",
+    bytes(32),
+    [],
+    {},
+    [0] * 2000,
+    [[[[]]]],
+    {"a": {"b": 1}},
+]
 AT_ONCE = 100
 
 
@@ -63,25 +87,47 @@ class Changer:
         at, zeros = run.fragments[fragment], [0] * len(run.fragments)
         figures = messages.Figures(processed=9, discarded=0, pending=9)
         claim = messages.Claim(  # of what is not there: nothing of it may enter the model
-            owner=NAME, id="ab", bytes=4 * at.size, chunk_bytes=2**20, codec="fp32", hashes=[bytes(32)],
+            owner=NAME,
+            id="ab",
+            bytes=4 * at.size,
+            chunk_bytes=2**20,
+            codec="fp32",
+            hashes=[bytes(32)],
             digest=bytes(32),
-        )  # fmt: skip
+        )
         return [
             messages.Register(nonce=secrets.token_bytes(16), name=NAME),
             messages.Progress(
-                incarnation=mine, steps=3, step_s=0.01, adopted=zeros, held=zeros, processed=0, discarded=zeros,
-                pending=zeros, read=10**6, timeline=run.timeline,
+                incarnation=mine,
+                steps=3,
+                step_s=0.01,
+                adopted=zeros,
+                held=zeros,
+                processed=0,
+                discarded=zeros,
+                pending=zeros,
+                read=10**6,
+                timeline=run.timeline,
             ),
             messages.Contribution(
-                incarnation=mine, fragment=fragment, timeline=run.timeline, base=at.version, base_digest=at.digest,
-                round=1, tokens=9, steps=1, figures=figures, claim=claim, parcel=self._random.randrange(2),
+                incarnation=mine,
+                fragment=fragment,
+                timeline=run.timeline,
+                base=at.version,
+                base_digest=at.digest,
+                round=1,
+                tokens=9,
+                steps=1,
+                figures=figures,
+                claim=claim,
+                parcel=self._random.randrange(2),
             ),
             messages.Decline(incarnation=mine, fragment=fragment, round=1, reason="no"),
             messages.RangeRequest(incarnation=mine, items=10**6, fingerprint="ab" * 8, wanted=2, after=0),
             messages.StateRequest(incarnation=mine),
             messages.StateOffer(incarnation=mine, to=1, claim=claim),
             messages.Farewell(incarnation=mine, figures=[figures] * len(run.fragments)),
-        ]  # fmt: skip
+        ]
 
 
 async def send_changed(run: Bench, seed: int, count: int) -> None:

@@ -44,7 +44,7 @@ FORBIDDEN = {
     "close others' connections": ("CLIENT", "KILL", "TYPE", "normal"),
     "stop the server": ("SHUTDOWN", "NOSAVE"),
     "read others' inboxes": ("XREAD", "STREAMS", KEYS.contributions("other"), "0"),
-    "read the tape": ("XREVRANGE", KEYS.tape, "+", "-"),
+    "read the event log": ("XREVRANGE", KEYS.event_log, "+", "-"),
     "read passwords": ("GET", KEYS.payloads),
     "listen to others' channels": ("SUBSCRIBE", "elsewhere"),
     "use other keys": ("SET", "mine", "x"),

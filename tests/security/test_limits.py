@@ -29,7 +29,7 @@ async def test_a_long_entry_in_an_inbox_is_set_aside_unread(run_url, run_name):
         await run.reach(1)
         inbox_of = Keys(run_name).contributions("honest")
         await run.redis.xadd(inbox_of, {"m": b"x" * LONG})
-        said = await run.taped("refused")
+        said = await run.logged_events("refused")
         assert any(f"an oversized entry of {LONG + 1:,} bytes was skipped" in event["reason"] for event in said), said
         await run.reach(max(run.versions()) + 2)
         assert await run.redis.memory_usage(inbox_of) < LONG, "it is deleted"
@@ -97,7 +97,7 @@ async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monk
                 await greedy.ping()
 
             def reasons():
-                return [event["reason"] for event in synchronizer.tape.recent if event["kind"] == "trouble"]
+                return [event["reason"] for event in synchronizer.event_log.recent if event["kind"] == "trouble"]
 
             # The guest is cut off before the synchronizer records why.
             await wait_until(lambda: len(reasons()) >= payload_quotas.VIOLATIONS_UNTIL_REVOKED, "all is recorded")

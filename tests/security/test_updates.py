@@ -382,8 +382,8 @@ async def test_a_worker_that_turns_its_updates_around_is_set_aside(run_url: str,
             run.add(name, train=towards(1.0, seed))
         await run.reach(1)
         run.add(LIAR, train=towards(-1.0, 9))
-        await wait_until(lambda: bool(run.tape("set aside")), "it is set aside")
-        assert [event["name"] for event in run.tape("set aside")] == [LIAR]
+        await wait_until(lambda: bool(run.event_log("set aside")), "it is set aside")
+        assert [event["name"] for event in run.event_log("set aside")] == [LIAR]
         before = float(run.theta(0).mean())
         await run.reach(run.versions()[0] + 4)
         assert float(run.theta(0).mean()) > before

@@ -36,7 +36,7 @@ async def test_who_is_deferred_adopts_nothing_until_it_is_recalled(run_url: str,
         run.add("free")
         await run.reach(1)
         busy = run.add("busy", serving=Source(half))
-        await wait_until(lambda: run.tape("deferred"), "it is deferred")
+        await wait_until(lambda: run.event_log("deferred"), "it is deferred")
         await wait_until(lambda: busy.client.current is not None and busy.client.current.is_deferred, "it knows")
         await asyncio.wait_for(busy.ready.wait(), 60)
         assert busy.client.current is not None
@@ -47,11 +47,11 @@ async def test_who_is_deferred_adopts_nothing_until_it_is_recalled(run_url: str,
         await run.reach(min(run.versions()) + 5)
         assert [books.version(fragment) for fragment in range(len(books))] == held, "nothing was adopted meanwhile"
         assert member.last_round == 0
-        assert run.tape("opened")[-1]["deferred"] == [member.incarnation]
+        assert run.event_log("opened")[-1]["deferred"] == [member.incarnation]
         await send_command(run.redis, run.keys, "set", key="serving.every_s", value=0.5)
-        await wait_until(lambda: len(run.tape("recalled")) >= 2, "it synchronizes")
+        await wait_until(lambda: len(run.event_log("recalled")) >= 2, "it synchronizes")
         await wait_until(lambda: min(books.merged) > 0, "and its work is merged")
-        assert "synchronizes" in run.tape("recalled")[0]["reason"]
+        assert "synchronizes" in run.event_log("recalled")[0]["reason"]
 
 
 async def test_after_a_gap_it_adopts_for_a_recall_may_be_in_it(run_url: str, run_name: str) -> None:
@@ -77,7 +77,7 @@ async def test_the_last_work_of_who_is_deferred_counts(run_url: str, run_name: s
         model = tiny()
         async with joined(run, "busy", model, serving=half), joined(run, "free", other := tiny()) as free:
             session = await asyncio.to_thread(_session_of, run, "late", model)
-            await wait_until(lambda: len(run.tape("deferred")) >= 2, "both are deferred")
+            await wait_until(lambda: len(run.event_log("deferred")) >= 2, "both are deferred")
             await train_until(free, other, run, min(run.versions()) + 3)
             for _ in range(20):
                 train_step(session, model)

@@ -13,7 +13,6 @@ import pytest
 
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Received
-from anabranch.orchestrator.core.state import REVISION
 from anabranch.queue.protocol.messages import Load, Progress
 from anabranch.simulate import calibrate as calibrating
 from anabranch.simulate import loads
@@ -73,9 +72,7 @@ def test_times_without_load_are_found_and_judged_by_the_other_half(monkeypatch: 
     monkeypatch.setattr(calibrating, "MIN_S", 300.0)
     monkeypatch.setattr(calibrating, "PATIENCES", (1.0, 3.0))
     monkeypatch.setattr(calibrating, "SMOOTHINGS_S", (1.0,))
-    looks = [
-        Look("box", float(at), 1.0, float(at % 60 < 30), False, 0, 10, 0, 1.0, 64, 0) for at in range(480)
-    ]  # fmt: skip
+    looks = [Look("box", float(at), 1.0, float(at % 60 < 30), False, 0, 10, 0, 1.0, 64, 0) for at in range(480)]
     spec = parse_spec({"serving": {"every_s": 60.0}})
     short = [Look("short", float(at), 1.0, 1.0, False, 0, 10, 0, 1.0, 64, 0) for at in range(299)]
     found = calibrate([Loads([*looks, *short], spec)])
@@ -103,7 +100,7 @@ def test_a_look_is_what_came_between_two_heartbeats(monkeypatch: pytest.MonkeyPa
     """Not after a silence, nor of who serves nothing."""
     serving = SimpleNamespace(synchronizations=3)
     member = SimpleNamespace(name="box", serving=serving, synchronizing=False)
-    core: Any = SimpleNamespace(state=SimpleNamespace(spec=parse_spec({}), members={1: member}, revision=REVISION))
+    core: Any = SimpleNamespace(state=SimpleNamespace(spec=parse_spec({}), members={1: member}))
     watcher = Watcher()
 
     def heard(now: float, load: Load | None, tokens: int = 0, sent: int = 0, incarnation: int = 1) -> None:
@@ -129,10 +126,21 @@ def test_an_hour_by_hand() -> None:
     """Also what a synchronization took, and how many more requests it made late: 15 of 60, at half the pressure."""
     rows = by_hour(Loads(LOOKS, parse_spec({})), price_per_hour=12.0)
     assert rows[0] == {
-        "worker": "box", "hour": 0, "seconds": 30.0, "cost": 0.1, "tokens": 1750, "bytes_sent": 100, "pressure": 0.5,
-        "requests": 200, "late": 40, "latency_s": 0.3, "synchronizations": 2, "synchronizing_s": 20.0,
-        "requests_meanwhile": 100, "late_meanwhile": 30,
-    }  # fmt: skip
+        "worker": "box",
+        "hour": 0,
+        "seconds": 30.0,
+        "cost": 0.1,
+        "tokens": 1750,
+        "bytes_sent": 100,
+        "pressure": 0.5,
+        "requests": 200,
+        "late": 40,
+        "latency_s": 0.3,
+        "synchronizations": 2,
+        "synchronizing_s": 20.0,
+        "requests_meanwhile": 100,
+        "late_meanwhile": 30,
+    }
     assert [(row["worker"], row["hour"], row["pressure"], row["latency_s"]) for row in rows[1:]] == [
         ("box", 1, 0.25, None),
         ("far", 0, None, None),

@@ -27,7 +27,7 @@ from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.options import LeadOptions
-from anabranch.orchestrator.reporting.tape import plain
+from anabranch.orchestrator.reporting.event_log import plain
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.term import Term
 from anabranch.queue.client.connection import connect

@@ -40,9 +40,10 @@ def test_every_figure_of_the_papers_table_stands_beside_the_published_one(monkey
     cells: dict[Any, Any] = {(cell["learners"], cell["elastic"], cell["chips"]): cell for cell in found["cells"]}
     assert len(cells) == 30
     for (learners, elastic_, chips), figures in {
-        (1, False, 300_000): (30, 57, 15, 57), (1, True, 300_000): (90, 80, 80, 81),
+        (1, False, 300_000): (30, 57, 15, 57),
+        (1, True, 300_000): (90, 80, 80, 81),
         (2, True, 2_400_000): (90, 54, 96, 80),
-    }.items():  # fmt: skip
+    }.items():
         cell = cells[learners, elastic_, chips]
         names = ("goodput", "goodput_published", "uptime", "uptime_published")
         assert [cell[name] for name in names] == pytest.approx(figures)

@@ -148,9 +148,10 @@ def test_a_table_has_a_row_for_each_value_of_the_first_setting(
 ) -> None:
     def day(plan: Plan, spec: RunSpec, seed: int) -> dict[str, Any]:
         return {
-            "goodput": 50.0, "rounds_per_hour": 1.0,
+            "goodput": 50.0,
+            "rounds_per_hour": 1.0,
             "tokens_per_day": 100 * int(spec.rounds.quorum) + spec.rounds.inner_steps,
-        }  # fmt: skip
+        }
 
     monkeypatch.setattr(simulate, "play_day", day)
     path = tmp_path / "fleet.toml"

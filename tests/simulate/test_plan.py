@@ -35,11 +35,11 @@ def test_numbers_say_their_unit_as_everywhere(tmp_path):
     assert (plan.parameters, kind.tokens_per_s, kind.hours_per_day) == (125e6, 40_000, 1.5)
 
 
-def test_what_is_wrong_is_named_once_with_its_line(tmp_path):
+def test_what_is_wrong_is_named_once_with_its_key(tmp_path):
     with pytest.raises(SpecError) as raised:
         plan_of(tmp_path, 'parameters = 1e6\n[[workers]]\nname = "a"\ntokens_per_s = 5\nupload = "0Mbit"\n')
-    said = str(raised.value).partition("fleet.toml, ")[2]
-    assert said.startswith("line 5: workers.0.upload = '0Mbit': a rate is a number above 0")
+    said = str(raised.value).partition("fleet.toml: ")[2]
+    assert said.startswith("workers.0.upload = '0Mbit': a rate is a number above 0")
     assert ";" not in said
 
 

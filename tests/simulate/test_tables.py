@@ -28,9 +28,11 @@ def test_figures_stand_above_the_published_ones() -> None:
     errors = {"mean_abs_error_goodput": 0.456, "max_abs_error_goodput": 4.04, "mean_abs_error_uptime": 0.123}
     shown = simulate.published({"cells": cells, **errors})
     assert shown.rows == [
-        ["1, not elastic", "88/100"], ["  published", "88/100"],
-        ["8", "88/100", "70/100"], ["  published", "88/100", "88/100"],
-    ]  # fmt: skip
+        ["1, not elastic", "88/100"],
+        ["  published", "88/100"],
+        ["8", "88/100", "70/100"],
+        ["  published", "88/100", "88/100"],
+    ]
     assert shown.notes == ["off by 0.46 points of goodput on average, 4.0 at most; by 0.12 of uptime"]
     line = {"way": "decoupled", "sites": 2, "step_s": 1.0, "gbit_s": 1.2345, "gbit_s_published": 1.3}
     shown = simulate.bandwidth({"cells": [line], "max_abs_error": 0.0512})
@@ -73,14 +75,25 @@ def test_a_link_is_given_as_a_rate() -> None:
 
 
 DAY: dict[str, Any] = {
-    "tokens_per_day": 3e9, "goodput": 84.6, "barrier_tokens_per_day": 4e8, "cost_per_day": 48.0,
-    "cost_per_billion_tokens": 16.0, "inner_steps": 8, "inner_steps_needed": 24, "merge_s": 0.0,
+    "tokens_per_day": 3e9,
+    "goodput": 84.6,
+    "barrier_tokens_per_day": 4e8,
+    "cost_per_day": 48.0,
+    "cost_per_billion_tokens": 16.0,
+    "inner_steps": 8,
+    "inner_steps_needed": 24,
+    "merge_s": 0.0,
     "version_s": 1.12,
-}  # fmt: skip
+}
 BOX: dict[str, Any] = {
-    "name": "box", "count": 2, "merged_share": 97.6, "tokens_per_day": 3e9, "cost_per_day": 48.0, "worth": 100.0,
+    "name": "box",
+    "count": 2,
+    "merged_share": 97.6,
+    "tokens_per_day": 3e9,
+    "cost_per_day": 48.0,
+    "worth": 100.0,
     "fragment_s": 0.1,
-}  # fmt: skip
+}
 
 
 def test_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,9 +131,12 @@ def test_what_if_and_what_serving_would_have_done(monkeypatch: pytest.MonkeyPatc
     assert shown.title == "2 workers, 61 s"
     assert shown.rows == [["recorded", "60", "12.3k", "95 %"], ["played", "60", "12.3k", "–"]]
     found = {
-        "rows": [{"policy": "any time", "late_pct": 1.234}], "settings": {"policy": "fixed", "every_s": 30.0},
-        "seconds": 600.0, "synchronization_s": 1.55, "every_s": 29.6,
-    }  # fmt: skip
+        "rows": [{"policy": "any time", "late_pct": 1.234}],
+        "settings": {"policy": "fixed", "every_s": 30.0},
+        "seconds": 600.0,
+        "synchronization_s": 1.55,
+        "every_s": 29.6,
+    }
     monkeypatch.setattr(simulate, "calibrate", lambda loads: found)
     _, shown = simulate.calibrated([])
     assert shown.title == "10 minutes, a synchronization of 1.6 s every 30 s"

@@ -92,7 +92,7 @@ def test_who_takes_part_again_is_who_trained() -> None:
 def test_a_run_that_would_be_decided_otherwise_now_is_not_played(monkeypatch: pytest.MonkeyPatch) -> None:
     differs = SimpleNamespace(difference="round 3")
     monkeypatch.setattr(module, "replay_decisions", lambda paths, watch: differs)
-    with pytest.raises(UsageError, match="the journal does not replay under this release: round 3"):
+    with pytest.raises(UsageError, match="the journal does not replay: round 3"):
         read_recording([])
     differs.difference = None
     with pytest.raises(UsageError, match="recording has 0 s of training"):

@@ -105,9 +105,11 @@ def play(run: Run, pytest: Sequence[str], title: str, folder: Path) -> None:
     with KINDS[run.kind](), log.open("w") as kept:
         child = subprocess.Popen(
             [sys.executable, *words, f"--junit-xml={report}"],
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
             env={**os.environ, "ANABRANCH_SEED": str(run.seed)},
-        )  # fmt: skip
+        )
         try:
             _follow(child, kept.write, title, began)
         finally:

@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 from redis.asyncio import Redis
 
-from anabranch._util import compat
 from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Layout
 from anabranch.merge.version_parts import LACK, Part, complete, differ, join, split
@@ -38,7 +37,6 @@ from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.client import Client
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticWorker
-from tests.support.notes import add_note
 from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import Forked
 
@@ -72,7 +70,7 @@ def _overlay(base: dict[str, Any], sections: dict[str, Any]) -> dict[str, Any]:
 class Bench:
     """A leading synchronizer and the workers that were added to it."""
 
-    def __init__(self, url: RunUrl, synchronizer: Synchronizer, redis: Redis, group: compat.TaskGroup) -> None:
+    def __init__(self, url: RunUrl, synchronizer: Synchronizer, redis: Redis, group: asyncio.TaskGroup) -> None:
         self.url = url
         self.synchronizer = synchronizer
         self.redis = redis
@@ -155,19 +153,19 @@ class Bench:
         await wait_until(lambda: self.state.paused and not self.state.rounds, "no round is open")
         newest = {p: v for p, v in enumerate(self.versions()) if v > 0}
         await wait_until(
-            lambda: newest.items() <= {(m["fragment"], m["version"]) for m in self.tape("merged")},
+            lambda: newest.items() <= {(m["fragment"], m["version"]) for m in self.event_log("merged")},
             "commits are stored",
         )
         await wait_until(lambda: self.core._out is None, "and what was decided with them")
 
-    def tape(self, kind: str) -> list[dict[str, Any]]:
+    def event_log(self, kind: str) -> list[dict[str, Any]]:
         """What is stored of it. `state` is ahead: who waits for something there may not find it here yet."""
-        return [event for event in self.synchronizer.tape.recent if event["kind"] == kind]
+        return [event for event in self.synchronizer.event_log.recent if event["kind"] == kind]
 
-    async def taped(self, kind: str, least: int = 1) -> list[dict[str, Any]]:
+    async def logged_events(self, kind: str, least: int = 1) -> list[dict[str, Any]]:
         """The same once there are that many: for what was decided a moment ago, or is on its way."""
-        await wait_until(lambda: len(self.tape(kind)) >= least, f'"{kind}" is on the tape ({least})')
-        return self.tape(kind)
+        await wait_until(lambda: len(self.event_log(kind)) >= least, f'"{kind}" is in the event log ({least})')
+        return self.event_log(kind)
 
     def theta(self, fragment: int) -> Float32:
         assert self.synchronizer.global_model is not None
@@ -226,10 +224,10 @@ async def bench(
     options = LeadOptions(init=init, checkpoints=checkpoints, archive_mb=archive_mb)
     synchronizer = Synchronizer(url, spec, directory=directory, options=options)
     if look_back:
-        synchronizer.tape.recent = deque(synchronizer.tape.recent)
+        synchronizer.event_log.recent = deque(synchronizer.event_log.recent)
     task = asyncio.create_task(synchronizer.run(), name="synchronizer")
     try:
-        async with compat.TaskGroup() as group:
+        async with asyncio.TaskGroup() as group:
             await wait_until(lambda: task.done() or synchronizer.has_stored, "the synchronizer leads")
             if task.done():
                 await task
@@ -238,8 +236,8 @@ async def bench(
             try:
                 yield made
             except AssertionError as error:
-                last = [f"{event['kind']}: {event['reason']}" for event in list(synchronizer.tape.recent)[-20:]]
-                add_note(error, "\n".join(["the last on the tape:", *last]))
+                last = [f"{event['kind']}: {event['reason']}" for event in list(synchronizer.event_log.recent)[-20:]]
+                error.add_note("\n".join(["the last in the event log:", *last]))
                 raise
             finally:
                 for worker in made.tasks.values():
@@ -284,9 +282,9 @@ def send_everything_twice(client: Client) -> None:
     """Make a client repeat each message, as a retry after a lost reply would."""
     once = client.connection.post
 
-    async def twice(message: messages.Message, schema: int) -> None:
-        await once(message, schema)
-        await once(message, schema)
+    async def twice(message: messages.Message) -> None:
+        await once(message)
+        await once(message)
 
     change_line(client, "post", twice)
 

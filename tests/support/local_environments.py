@@ -9,5 +9,5 @@ def environment(path=(), has_torch=True, **more):
     packages = {name: (one, {}) if isinstance(one, str) else one for name, one in (found | more).items()}
     markers = {"sys_platform": "darwin"}
     return PythonEnvironment(
-        python="/e/bin/python", version=(3, 12), prefix="/e", path=path, packages=packages, markers=markers
+        python="/e/bin/python", version=(3, 14), prefix="/e", path=path, packages=packages, markers=markers
     )

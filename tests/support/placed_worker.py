@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import os
@@ -12,7 +13,6 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
-from anabranch._util import compat
 from anabranch.errors import MachineFailed
 from anabranch.hook import marks
 from anabranch.hook.options import LaunchOptions
@@ -63,7 +63,7 @@ class Worker:
         project.copy_code(self.root, launch_folder.code_copy)
         plan = LaunchRecord(command=command, id=launch, began_ns=time.time_ns(), **fields)
         self.launch = LaunchContext(launch_folder, plan, project, None, self.root)
-        manifest = compat.run(Supply(self.launch).manifest_for(self.machine))
+        manifest = asyncio.run(Supply(self.launch).manifest_for(self.machine))
         self.found = folder.prepare(self.place, self.store, manifest.fields, manifest.data)
         data = b"".join(transfers.stream_of(self.launch, self.found["needed"], self.found["bases"]))
         self.uploaded_bytes = len(data)
@@ -74,7 +74,7 @@ class Worker:
     def refusal(self) -> str:
         """Return why the worker would not be started without a mount namespace, or ""."""
         try:
-            compat.run(link_check.run(self.launch, self.machine, self.place, self.placing["links"]))
+            asyncio.run(link_check.run(self.launch, self.machine, self.place, self.placing["links"]))
         except MachineFailed as error:
             return str(error)
         return ""
@@ -102,5 +102,5 @@ class Worker:
 
     def problem(self) -> str:
         """Return the message with which the launch would stop, or ""."""
-        findings = compat.run(check.look(self.launch, self.machine, "gpu1"))
+        findings = asyncio.run(check.look(self.launch, self.machine, "gpu1"))
         return "" if findings.is_as_alone else remedy.describe(self.launch, "gpu1", findings)

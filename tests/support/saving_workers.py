@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import time
@@ -10,7 +11,6 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
-from anabranch._util import compat
 from anabranch.hook import marks, save_tracker
 from anabranch.launch.ssh import ending
 from anabranch.launch.ssh.context import LaunchContext
@@ -55,11 +55,11 @@ class Job:
         """Let the mirror take a round, and return the project's files."""
         for worker in workers:
             worker.inputs = SimpleNamespace(marks=marks.read(worker.place))
-        self.mirror._note_round(compat.run(self.mirror._take_round(list(workers))))
+        self.mirror._note_round(asyncio.run(self.mirror._take_round(list(workers))))
         return self.files()
 
     def end(self, *finished: str) -> dict[str, str]:
-        compat.run(Retrieval(self.launch, self.machines).run(finished, outside=False))
+        asyncio.run(Retrieval(self.launch, self.machines).run(finished, outside=False))
         ending.report(self.launch)
         return self.files()
 
@@ -72,11 +72,11 @@ class Job:
     async def _opened_group(self, worker, request):
         async def read(count):
             self.on_read()
-            return parcel.read(count)
+            return transfer.read(count)
 
         with ExitStack() as stack:
-            parcel = finished_files.Parcel(worker.place, stack)
-            yield parcel.pack(**request), read
+            transfer = finished_files.Transfer(worker.place, stack)
+            yield transfer.pack(**request), read
 
 
 class SavingWorker:

@@ -24,6 +24,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 # Libraries ask these programs about the machine once, in whichever test happens to be the first to use them.
 _PROBES = {"gcc", "git", "ld", "ldconfig", "nvidia-smi", "objdump", "uname"}
+_TRACKER = "multiprocessing.resource_tracker"  # starts with the first lock, such as that of a progress bar
 
 _LISTED_FILES = 60  # in the report of durations
 
@@ -61,7 +62,7 @@ def _noting(start, command_at):
         command = arguments[command_at] if len(arguments) > command_at else options.get("args", "")
         words = [command] if isinstance(command, str | bytes | os.PathLike) else command
         line = " ".join(os.fsdecode(word) if isinstance(word, bytes) else str(word) for word in words)
-        if Path(line.partition(" ")[0]).name not in _PROBES:
+        if Path(line.partition(" ")[0]).name not in _PROBES and _TRACKER not in line:
             _started.append(f"`{line[:200]}`")
         return start(*arguments, **options)
 

@@ -28,14 +28,14 @@ PROGRAMS = Path(__file__).parents[2] / ".venv" / "programs"  # the Makefile puts
 # The trainers, and the packages of which this transformers cannot use the versions in constraints.txt.
 _OLDEST_PINS = (
     "transformers==4.56.2 pytorch-lightning==2.5.0 trl==0.18.0 "
-    "huggingface_hub==0.35.3 tokenizers==0.22.1 datasets==4.1.1"
+    "huggingface_hub==0.35.3 tokenizers==0.22.1 datasets==4.4.0"
 )
 #: Python packages that would change how the trainers behave, so each list has a folder of its own.
 APART = {
     "oldest-trainers": f"--no-deps {_OLDEST_PINS}",  # They use the environment's torch.
     "ray": "--no-deps ray==2.61.0",
     "jupyter": "ipykernel==7.4.0 nbclient==0.11.0",
-    "architectures": "--no-deps diffusers==0.44.0 einops==0.8.2 monai==1.6.2 timm==1.0.32 torchvision==0.28.0",
+    "architectures": "--no-deps diffusers==0.44.0 einops==0.8.2 monai==1.6.2 timm==1.1.0 torchvision==0.29.2",
 }
 PRETRAINED_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _MODEL_FILES = (

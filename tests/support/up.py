@@ -20,6 +20,8 @@ from benchmarks.common.ports import reserved_port
 from tests.support.wait import PATIENCE_S
 from tests.support.zygote import Forked
 
+LOCAL_STEPS = ("--set", "job.method=local")
+
 
 @dataclass
 class Running:

@@ -23,7 +23,7 @@ WINE = "/usr/lib/wine/wine64"
 SERVER = "/usr/lib/wine/wineserver"
 LINKER = "x86_64-w64-mingw32-ld"
 PACKAGES = ("torch", "transformers", "accelerate", "pytorch-lightning", "pip", "pytest")
-_FOR_WINDOWS = ("--python-platform=x86_64-pc-windows-msvc", "--python-version=3.11", "--only-binary=:all:")
+_FOR_WINDOWS = ("--python-platform=x86_64-pc-windows-msvc", "--python-version=3.14", "--only-binary=:all:")
 _STAMP = PREFIX / "installed"
 
 
@@ -82,7 +82,7 @@ def _run(*command, **options):
 def install():
     shutil.rmtree(PREFIX, ignore_errors=True)
     _run(WINE, "winecfg", "-v", "win10", env=os.environ | variables())
-    source = ("--override-channels", "--channel=conda-forge", "--platform=win-64", "python=3.11")
+    source = ("--override-channels", "--channel=conda-forge", "--platform=win-64", "python=3.14")
     _run("micromamba", "create", "--yes", "--quiet", "--prefix", PYTHON, *source)
     for name in ("lib", "bin"):  # These have Linux's layout, and Wine would take `lib` for `Lib`.
         shutil.rmtree(PYTHON / name, ignore_errors=True)
@@ -97,7 +97,7 @@ def _install_packages():
     # pip would evaluate the dependencies' markers for this system, so uv lists them.
     listed = PREFIX / "requirements.txt"
     _run(find_uv_bin(), "pip", "compile", *pinned, "--output-file", listed, ROOT / "pyproject.toml")
-    for_windows = ("--no-deps", "--platform=win_amd64", "--python-version=3.11")
+    for_windows = ("--no-deps", "--platform=win_amd64", "--python-version=3.14")
     _run(sys.executable, "-m", "pip", "download", "-qq", *for_windows, "--dest", WHEELS, "-r", listed)
 
 
@@ -107,11 +107,17 @@ def _work_around_wine():
     exports.write_text("LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
     _run(LINKER, "--shared", "-e", "0", exports, "-o", DRIVE_C / "windows" / "system32" / "bcryptprimitives.dll")
     # Wine refuses these options of a socket, which redis-py sets if Python names them.
-    module = PYTHON / "Lib" / "socket.py"
+    hidden = "for _name in ('TCP_KEEPIDLE', 'TCP_KEEPINTVL', 'TCP_KEEPCNT'):\n    del globals()[_name]\n"
+    _append("socket.py", f"{hidden}    __all__.remove(_name)\n")
+    _append("shutil.py", "del _winapi.CopyFile2\n")  # Wine aborts in it, and `shutil` can do without.
+    (PYTHON / "DLLs" / "_wmi.pyd").unlink()  # The same applies to this module and `platform`.
+
+
+def _append(name, lines):
+    module = PYTHON / "Lib" / name
     source = module.read_text()
     module.unlink()  # It is a hard link into micromamba's cache.
-    hidden = "for _name in ('TCP_KEEPIDLE', 'TCP_KEEPINTVL', 'TCP_KEEPCNT'):\n    del globals()[_name]\n"
-    module.write_text(f"{source}\n{hidden}    __all__.remove(_name)\n")
+    module.write_text(f"{source}\n{lines}")
 
 
 if __name__ == "__main__" and not is_installed():

@@ -71,11 +71,31 @@ class Forked(subprocess.Popen[Any]):
         return _zygote().control, HEAVY if words[0] != "-m" or TRAINS & set(words[1:3]) else LIGHT
 
     def _execute_child(
-        self, args: Any, executable: Any, preexec_fn: Any, close_fds: Any, pass_fds: Any, cwd: Any, env: Any,
-        startupinfo: Any, creationflags: Any, shell: Any, p2cread: int, p2cwrite: int, c2pread: int, c2pwrite: int,
-        errread: int, errwrite: int, restore_signals: Any, gid: Any, gids: Any, uid: Any, umask: Any,
-        start_new_session: bool, *_: Any,
-    ) -> None:  # fmt: skip
+        self,
+        args: Any,
+        executable: Any,
+        preexec_fn: Any,
+        close_fds: Any,
+        pass_fds: Any,
+        cwd: Any,
+        env: Any,
+        startupinfo: Any,
+        creationflags: Any,
+        shell: Any,
+        p2cread: int,
+        p2cwrite: int,
+        c2pread: int,
+        c2pwrite: int,
+        errread: int,
+        errwrite: int,
+        restore_signals: Any,
+        gid: Any,
+        gids: Any,
+        uid: Any,
+        umask: Any,
+        start_new_session: bool,
+        *_: Any,
+    ) -> None:
         """What `Popen` asks of the system, asked of the zygote."""
         python, *words = map(str, args)
         assert python == sys.executable, f"{python} is not the Python that runs the tests"

@@ -10,7 +10,7 @@ from anabranch.launch.ssh.remote import log_only
 from anabranch.orchestrator.core.instructions import NO_HINTS, NOT_ON_TERMINAL, LogHints, Note
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.reporting.event_lines import log_event
-from anabranch.orchestrator.reporting.tape import Tape, tape_event
+from anabranch.orchestrator.reporting.event_log import EventLog, logged_event
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.spec import RunSpec
 from anabranch.terminal import wording
@@ -27,11 +27,18 @@ EVENTS = [
     ("checkpoint", "runs/mine/1"),
 ]
 TRAINING = {
-    "phase": "training", "fragments": [1], "tokens": 1530, "heldout": [], "live": 2, "progress": 0.25,
-    "rounds": {"all arrived": 50, "grace expired": 0, "abandoned": 0}, "settings": {"inner_steps": 8},
-    "job": {"step": 50, "steps": 200}, "pace": {"left_s": 300.0},
+    "phase": "training",
+    "fragments": [1],
+    "tokens": 1530,
+    "heldout": [],
+    "live": 2,
+    "progress": 0.25,
+    "rounds": {"all arrived": 50, "grace expired": 0, "abandoned": 0},
+    "settings": {"inner_steps": 8},
+    "job": {"step": 50, "steps": 200},
+    "pace": {"left_s": 300.0},
     "members": [{"name": name, "steps": 1, "loss": loss, "gone": name == "c"} for loss, name in enumerate("abc", 1)],
-}  # fmt: skip
+}
 
 
 @pytest.fixture
@@ -51,7 +58,7 @@ def terminal(capsys, monkeypatch, caplog):
 
 
 def log_note(kind, reason, hints=NO_HINTS, **details):
-    log_event(Tape(None).stamp(tape_event(Note(reason, kind, details, hints))), 1)
+    log_event(EventLog(None).stamp(logged_event(Note(reason, kind, details, hints))), 1)
 
 
 def log_events():
@@ -81,10 +88,10 @@ def test_a_job_is_described_without_internal_terms_and_a_larger_batch_is_told_on
         *({"kind": "job", "reason": f"an example counts as {one}", "discount": one} for one in (0.7, 1.0, 0.74)),
         {"kind": "distant", "reason": "a switches to push mode", "name": "a"},
     ]
-    state = SimpleNamespace(initialized=True, revision=0, spec=RunSpec())
+    state = SimpleNamespace(initialized=True, spec=RunSpec())
     request = SimpleNamespace(fingerprint="", items=27)
     [note] = progress.declare_script(state, SimpleNamespace(name="a"), request, JobRecipe(steps=9, batch=3, start=2))
-    for event in [tape_event(note), *events]:
+    for event in [logged_event(note), *events]:
         log_event(event, 1)
     declared, larger, slow = lines()
     assert declared == "a declared the job: 9 steps, resumed at step 2"
@@ -173,4 +180,4 @@ async def test_a_launcher_shows_neither_the_progress_nor_a_remedy_that_it_applie
 
 
 def test_hints_are_not_stored():
-    assert tape_event(Note("why", "gone", {}, LogHints("brief", "done"))) == {"kind": "gone", "reason": "why"}
+    assert logged_event(Note("why", "gone", {}, LogHints("brief", "done"))) == {"kind": "gone", "reason": "why"}

@@ -10,6 +10,7 @@ from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.queue.protocol.host import LaunchHeading, MachineState
 from anabranch.terminal.console import plain_console
 from anabranch.terminal.status_screen import launch_screen, print_launch
+from anabranch.terminal.wording import progress_line
 
 HEADING = LaunchHeading(project="[red]digits", host_on="gpu1")
 MACHINES = [
@@ -17,14 +18,26 @@ MACHINES = [
     MachineState(name="[b]2", state="waiting", detail="as a spare", seconds=30, share=0.1),
 ]
 JOB = {
-    "step": 700, "expected_steps": 2800, "spares": ["[b]2"], "speedup": 1.04, "is_measured": True,
+    "step": 700,
+    "expected_steps": 2800,
+    "spares": ["[b]2"],
+    "speedup": 1.04,
+    "is_measured": True,
     "time_shares": time_shares({"waiting": 1.0, "training": 3.0, "end": 1e-6, "unexplained": -0.5}),
-}  # fmt: skip
+}
 STATUS = {
-    "phase": "training", "findings": [], "job": JOB, "tokens": 0, "heldout": [], "live": 2, "progress": None,
-    "settings": {"inner_steps": 8}, "pace": {"left_s": 300}, "members": [],
+    "phase": "training",
+    "findings": [],
+    "job": JOB,
+    "tokens": 0,
+    "heldout": [],
+    "live": 2,
+    "progress": None,
+    "settings": {"inner_steps": 8},
+    "pace": {"left_s": 300},
+    "members": [],
     "host": {"launch": HEADING.model_dump(), "fleet": [machine.shown() for machine in MACHINES]},
-}  # fmt: skip
+}
 
 
 def as_launcher(console):
@@ -41,6 +54,11 @@ def as_status(console):
 
 def as_watch(console):
     console.print(launch_screen(STATUS, 120, 24))
+
+
+def test_a_job_in_lockstep_has_no_sync_interval():
+    line = progress_line(STATUS | {"job": STATUS["job"] | {"lockstep": True}}, None)
+    assert "2 workers (1 spare), in lockstep, about 5 min left" in line
 
 
 @pytest.mark.parametrize("show", [as_launcher, as_status, as_watch])

@@ -70,10 +70,23 @@ def test_a_command_is_one_line_in_any_terminal(picture: dict[str, Any]) -> None:
 
 
 WORKER = {
-    "name": "box", "label": "A100", "role": "worker", "condition": "live", "gone": None, "complaint": None,
-    "loss": 2.5, "heldout_loss": None, "steps": 1200, "step_s": 0.25, "processed": 76_800.0, "applied": 60_000.0,
-    "lately": {"merged": 0.9, "rejected": 0.1, "discarded": 0.0}, "behind": 2, "network": None, "serving": None,
-}  # fmt: skip
+    "name": "box",
+    "label": "A100",
+    "role": "worker",
+    "condition": "live",
+    "gone": None,
+    "complaint": None,
+    "loss": 2.5,
+    "heldout_loss": None,
+    "steps": 1200,
+    "step_s": 0.25,
+    "processed": 76_800.0,
+    "applied": 60_000.0,
+    "lately": {"merged": 0.9, "rejected": 0.1, "discarded": 0.0},
+    "behind": 2,
+    "network": None,
+    "serving": None,
+}
 EVERYTHING: dict[str, Any] = {
     "run": "mine",
     "phase": "training",
@@ -287,11 +300,17 @@ sample from the model:  anabranch sample runs/demo
 def test_the_summary_has_every_figure_and_who_ended_too_early() -> None:
     out = io.StringIO()
     summary = {
-        "rounds": {"all arrived": 571, "grace expired": 5}, "goodput": 0.945, "page": {"answers": 3, "failures": 1},
-        "heldout_loss_start": 5.6, "heldout_loss_end": 1.788, "seconds": 120.0,
+        "rounds": {"all arrived": 571, "grace expired": 5},
+        "goodput": 0.945,
+        "page": {"answers": 3, "failures": 1},
+        "heldout_loss_start": 5.6,
+        "heldout_loss_end": 1.788,
+        "seconds": 120.0,
         "workers": [{"name": "full", "tokens_applied": 2500}],
-        "bytes_sent": 1_234_567, "checkpoint": "runs/demo/checkpoints/1", "ended": {"half": -9},
-    }  # fmt: skip
+        "bytes_sent": 1_234_567,
+        "checkpoint": "runs/demo/checkpoints/1",
+        "ended": {"half": -9},
+    }
     print_summary(plain_console(file=out, width=120), summary, "runs/demo")
     assert plain(out).startswith(SUMMARY)
     assert plain(out).endswith("anabranch launch --on gpu1,gpu2 -- python train.py\n")
@@ -379,10 +398,14 @@ async def test_the_log_says_now_and_then_how_it_goes_and_what_is_wrong_again_aft
         at = now - 1000
         finding = {"says": "home is stuck", "remedy": "look at it", "tone": "warn"}
         return {
-            **EVERYTHING, "fragments": [1], "live": 3, "tokens": 1000 * at, "settings": {"inner_steps": 8},
+            **EVERYTHING,
+            "fragments": [1],
+            "live": 3,
+            "tokens": 1000 * at,
+            "settings": {"inner_steps": 8},
             "phase": "training" if at < 40 else "paused",
             "findings": [finding] if at < 10 or 40 <= at < 50 or at >= 120 else [],
-        }  # fmt: skip
+        }
 
     monkeypatch.setattr(wording, "asyncio", SimpleNamespace(sleep=sleep))
     monkeypatch.setattr(wording, "time", SimpleNamespace(monotonic=lambda: now))

@@ -29,8 +29,12 @@ def flaky(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     suite = ["-q", "-c", str(folder / "pytest.ini"), "-p", "no:cacheprovider", str(folder)]
     return subprocess.run(
         [sys.executable, "-m", "tests.support.flaky", "--json", str(folder / "found.json"), *arguments, "--", *suite],
-        capture_output=True, text=True, check=False, timeout=PATIENCE_S, cwd=Path(__file__).parents[2],
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
+        cwd=Path(__file__).parents[2],
+    )
 
 
 @pytest.mark.release

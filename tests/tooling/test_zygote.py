@@ -51,9 +51,15 @@ def test_it_sees_what_a_fresh_process_sees(tmp_path: Path, session: bool) -> Non
     both = []
     for popen in (subprocess.Popen, Forked):
         with popen(
-            command, cwd=elsewhere, env=environment, start_new_session=session, text=True,
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        ) as child:  # fmt: skip
+            command,
+            cwd=elsewhere,
+            env=environment,
+            start_new_session=session,
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        ) as child:
             said = child.communicate("typed", timeout=PATIENCE_S)
             both.append((*said, child.returncode))
     fresh, forked = both

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch._util import loops
-from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import INLINE_BYTES, end_tasks, in_daemon_thread, leaf, off_loop
 from tests.support.wait import PATIENCE_S
 

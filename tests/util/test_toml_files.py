@@ -1,4 +1,4 @@
-"""TOML as people save it, and the line that a message names."""
+"""TOML as people save it, and the messages about a file that is not valid."""
 
 import pytest
 
@@ -32,27 +32,6 @@ def read(tmp_path, data):
 def test_marks_and_ends_of_lines_do_not_matter(tmp_path, encoding, end):
     file = read(tmp_path, TEXT.replace("\n", end).encode(encoding))
     assert file.data["rounds"]["quorum"] == 3
-    assert file.place(("rounds", "quorum")).endswith("a.toml, line 8")
-
-
-@pytest.mark.parametrize(
-    ("key", "line"),
-    [
-        (("name",), 1),
-        (("limits", "tape_length"), 2),
-        (("rounds", "later_inner_steps"), 5),
-        (("rounds", "quorum"), 8),
-        (("workers", 0, "name"), 11),
-        (("workers", 1, "name"), 13),
-        (("workers", 1, "upload"), 12),  # which is missing: where its table begins
-    ],
-)
-def test_the_line_of_a_key(tmp_path, key, line):
-    assert read(tmp_path, TEXT.encode()).place(key).endswith(f"a.toml, line {line}")
-
-
-def test_a_key_that_is_not_there_has_the_file_alone(tmp_path):
-    assert read(tmp_path, TEXT.encode()).place(("serving", "gate")).endswith("a.toml")
 
 
 @pytest.mark.parametrize(

@@ -41,14 +41,14 @@ def test_a_portable_python_is_refused_until_its_remedy_is_applied(pc, project):
             (portable / path.name).symlink_to(path)
         else:
             shutil.copy(path, portable)
-    (portable / "python311._pth").write_text("Lib\nDLLs\n.\nimport site\n")
+    (portable / "python314._pth").write_text("Lib\nDLLs\n.\nimport site\n")
     (project / "long.py").write_text("import time, torch\ntime.sleep(3600)")
     (project / "train.bat").write_text("portable\\python long.py\r\n")
     launch = ["anabranch", "launch", "--dry-run", "--"]
     for command in ([r"portable\python", "long.py"], ["train.bat"]):
-        assert "to python311._pth.off" in pc.run(*launch, *command, folder=project, status=2)
+        assert "to python314._pth.off" in pc.run(*launch, *command, folder=project, status=2)
 
-    (portable / "python311._pth").rename(portable / "python311._pth.off")
+    (portable / "python314._pth").rename(portable / "python314._pth.off")
 
     variables = {"ANABRANCH_TEST_MEETING": ".", "ANABRANCH_TEST_WORKERS": "1", "ANABRANCH_TEST_STEP_S": "0"}
     pc.run(*launch, r"portable\python", "train.py", "loop", folder=project, installed_by="uv", **variables)

@@ -51,10 +51,18 @@ def made(monkeypatch):
 
 def test_a_session_is_made_as_join_was_told(made):
     options = {
-        "name": "w", "label": "A100", "duty": 0.5, "offload_base": True, "warm_start": True, "timeout_s": 7.0,
-        "on_adopt": print, "also_sync": ["backbone"], "processor": "tokenizer", "allow_differences": True,
+        "name": "w",
+        "label": "A100",
+        "duty": 0.5,
+        "offload_base": True,
+        "warm_start": True,
+        "timeout_s": 7.0,
+        "on_adopt": print,
+        "also_sync": ["backbone"],
+        "processor": "tokenizer",
+        "allow_differences": True,
         "step": 90,
-    }  # fmt: skip
+    }
     address = "http://localhost:8000/metrics"
     yields = Source(address, yields=True)
     for serving, source in ((address, Source(address)), (yields, yields), (None, None)):
@@ -101,8 +109,16 @@ def test_a_session_is_made_as_evaluator_was_told(made, monkeypatch):
 
 def test_the_run_hears_who_joins(nobody):
     session = Session(
-        nobody, MODEL, name="w", label="A100", role="evaluator", device="cuda", can_init=False, task="gpt",
-        duty=0.5, serving=(source := Source(print, yields=True)),
-    )  # fmt: skip
+        nobody,
+        MODEL,
+        name="w",
+        label="A100",
+        role="evaluator",
+        device="cuda",
+        can_init=False,
+        task="gpt",
+        duty=0.5,
+        serving=(source := Source(print, yields=True)),
+    )
     assert session._client.identity == Identity("w", "A100", "evaluator", "cuda", can_init=False, task="gpt")
     assert (session._client._serving, session._rests.duty, session._rests.yields) == (source, 0.5, True)

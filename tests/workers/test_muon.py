@@ -32,9 +32,12 @@ def parameter(*shape: int, dtype: torch.dtype = torch.float32, seed: int = 0) ->
 def net() -> torch.nn.Sequential:
     torch.manual_seed(0)
     return torch.nn.Sequential(
-        torch.nn.Embedding(9, 6), torch.nn.Linear(6, 6), torch.nn.LayerNorm(6), torch.nn.Linear(6, 6),
+        torch.nn.Embedding(9, 6),
+        torch.nn.Linear(6, 6),
+        torch.nn.LayerNorm(6),
+        torch.nn.Linear(6, 6),
         torch.nn.Linear(6, 9),
-    )  # fmt: skip
+    )
 
 
 def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int, seed: int = 0) -> list[float]:
@@ -102,7 +105,6 @@ def test_what_accelerators_compute_is_the_same_in_bfloat16() -> None:
 # --- steps ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch has none before 2.9")
 @pytest.mark.parametrize("shape", [(8, 32), (32, 8), (12, 12)])
 def test_matrices_step_as_torchs_muon_does(shape: tuple[int, int]) -> None:
     """To the rounding of the bfloat16 that it iterates in."""
@@ -260,8 +262,10 @@ def test_of_a_model_makes_groups_and_learns() -> None:
     groups = [({names[id(p)] for p in g["params"]}, g["matrices"], g["weight_decay"]) for g in optimizer.param_groups]
     ones = {"1.bias", "2.weight", "2.bias", "3.bias", "4.bias"}
     assert groups == [
-        ({"1.weight", "3.weight"}, True, 0.2), ({"0.weight", "4.weight"}, False, 0.2), (ones, False, 0.0)
-    ]  # fmt: skip
+        ({"1.weight", "3.weight"}, True, 0.2),
+        ({"0.weight", "4.weight"}, False, 0.2),
+        (ones, False, 0.0),
+    ]
     assert {(g["lr"], g["momentum"]) for g in optimizer.param_groups} == {(0.02, 0.9)}
     losses = train(model, optimizer, 60)
     assert losses[-1] < 0.1 * losses[0]
@@ -372,3 +376,7 @@ def test_the_same_steps_give_the_same_bits() -> None:
         train(model, Muon.of(model, lr=0.02), 5)
         made.append(model)
     assert equal(*made)
+
+
+def test_the_optimizer_keeps_the_name_that_identifies_its_state_on_the_wire():
+    assert f"{Muon.__module__}.{Muon.__qualname__}" == "anabranch.workers.muon.Muon"

@@ -34,7 +34,7 @@ def train(session, model, *optimizers, steps=1, scale=1.0):
 
 async def leave(session, run, number=1):
     await asyncio.to_thread(session.close)
-    await wait_until(lambda: len(run.tape("closed")) >= number, "the worker has left")
+    await wait_until(lambda: len(run.event_log("closed")) >= number, "the worker has left")
 
 
 async def test_frozen_declared_and_outside_parameters_reach_the_next_worker(run_url, run_name, monkeypatch, caplog):

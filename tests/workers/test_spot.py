@@ -18,10 +18,18 @@ from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import Forked
 
 TIME = "2026-12-23T08:22:00Z"
-AZURE = {"DocumentIncarnation": 2, "Events": [
-    {"EventId": "1", "EventType": "Preempt", "Resources": ["other"], "NotBefore": "Mon, 19 Sep 2026 18:29:47 GMT"},
-    {"EventId": "2", "EventType": "Reboot", "Resources": ["mine"], "NotBefore": "Mon, 19 Sep 2026 18:29:47 GMT"},
-]}  # fmt: skip
+AZURE = {
+    "DocumentIncarnation": 2,
+    "Events": [
+        {
+            "EventId": "1",
+            "EventType": "Preempt",
+            "Resources": ["other"],
+            "NotBefore": "Mon, 19 Sep 2026 18:29:47 GMT",
+        },
+        {"EventId": "2", "EventType": "Reboot", "Resources": ["mine"], "NotBefore": "Mon, 19 Sep 2026 18:29:47 GMT"},
+    ],
+}
 OWN = {"EventId": "3", "EventType": "Preempt", "Resources": ["other", "mine"], "NotBefore": ""}
 
 #: What each cloud's service wants to be told, and says before and after the notice; then what comes of it.
@@ -162,9 +170,20 @@ async def test_a_service_that_does_not_answer_is_said_once(metadata, caplog):
 async def test_a_worker_leaves_in_order_when_its_machine_is_taken_back(metadata, run_url, run_name, tmp_path):
     said = tmp_path / "said"
     command = [
-        sys.executable, "-m", "anabranch", "worker", run_url, "--name", "spot", "--task", "synthetic",
-        "--spot", f"gcp={metadata.address}", "--on-notice", f'echo "$ANABRANCH_NOTICE" > {said}',
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "anabranch",
+        "worker",
+        run_url,
+        "--name",
+        "spot",
+        "--task",
+        "synthetic",
+        "--spot",
+        f"gcp={metadata.address}",
+        "--on-notice",
+        f'echo "$ANABRANCH_NOTICE" > {said}',
+    ]
     async with bench(run_url, make_spec(run_name)) as run:
         with Forked(command) as process:
             await run.reach(1)
@@ -173,7 +192,7 @@ async def test_a_worker_leaves_in_order_when_its_machine_is_taken_back(metadata,
             assert process.wait(PATIENCE_S) == 0
         assert row["lost"] == 0
         assert row["applied"] > 0
-        assert (await run.taped("gone"))[0]["reason"] == f"spot left: {metadata.cloud[3]}"
+        assert (await run.logged_events("gone"))[0]["reason"] == f"spot left: {metadata.cloud[3]}"
         await wait_until(lambda: said.exists() and said.read_text(), "the command has run")
         assert said.read_text() == f"{metadata.cloud[3]}\n"
 

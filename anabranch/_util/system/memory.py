@@ -1,28 +1,16 @@
-"""The main memory of the machine and of this process."""
+"""The main memory of the machine and of a process."""
 
-import mmap
-import os
-import sys
-from pathlib import Path
-
-from anabranch._util.system import IS_LINUX
+import psutil
 
 
 def installed_bytes() -> int:
-    if sys.platform == "win32":
-        from anabranch._util.system import windows
-
-        return windows.installed_bytes()
-    else:
-        return mmap.PAGESIZE * os.sysconf("SC_PHYS_PAGES")
+    """Return the size of the machine's physical memory, which a container may not be allowed to fill."""
+    return psutil.virtual_memory().total
 
 
 def resident_bytes(pid: int | None = None) -> int:
-    """Return the resident memory size on Linux, and 0 elsewhere."""
-    if not IS_LINUX:
-        return 0
+    """Return the resident memory size of a process, by default this one, or 0 if the system does not tell it."""
     try:
-        pages = Path(f"/proc/{pid or 'self'}/statm").read_text(encoding="ascii").split()[1]
-    except OSError:
+        return psutil.Process(pid).memory_info().rss
+    except psutil.Error, OSError:
         return 0
-    return int(pages) * mmap.PAGESIZE

@@ -9,8 +9,9 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from pathlib import Path
 from typing import NoReturn
+
+import psutil
 
 from anabranch._util import system
 
@@ -27,31 +28,29 @@ def find_program(name: str) -> str:
     """
     if not system.IS_WINDOWS:
         return name
-    # Before Python 3.12, `which` adds no suffix to a name that has a folder.
-    for candidate in (name, f"{name}.exe", f"{name}.bat", f"{name}.cmd"):
-        found = shutil.which(candidate)
-        if found:
-            return os.path.abspath(found)
-    return name
+    found = shutil.which(name)
+    return os.path.abspath(found) if found else name
 
 
 def program_of(pid: int) -> str:
-    """Return the program of a process, or "" if that is unknown, as on macOS."""
+    """Return the program of a process, or "" if it is gone or belongs to another user."""
     if sys.platform == "win32":
         return windows.program_of(pid)
     else:
-        with suppress(OSError):
-            return Path(f"/proc/{pid}/cmdline").read_bytes().partition(b"\0")[0].decode(errors="replace")
+        with suppress(psutil.Error, IndexError):
+            return psutil.Process(pid).cmdline()[0]  # `exe` would follow a virtual environment's link to its base.
         return ""
 
 
 def has_library(pid: int, name: str) -> bool:
     """Whether a process is known to have loaded a shared library, which is named without prefix and suffix."""
-    if sys.platform == "win32":
-        return f"{name}.dll" in windows.libraries_of(pid)
+    if sys.platform == "darwin":  # psutil cannot list them there.
+        return False
     else:
-        with suppress(OSError):
-            return f"/lib{name}.so".encode() in Path(f"/proc/{pid}/maps").read_bytes()
+        files = (f"lib{name}.so", f"{name}.dll")
+        with suppress(psutil.Error, OSError):
+            mapped = psutil.Process(pid).memory_maps()
+            return any(os.path.basename(one.path).lower().startswith(files) for one in mapped)
         return False
 
 
@@ -76,8 +75,9 @@ def owned(start: Callable[..., subprocess.Popen[bytes]]) -> Iterator[subprocess.
 
 
 def lower_priority() -> None:
+    """Let the machine's other programs have the processor before this process."""
     if sys.platform == "win32":
-        windows.lower_priority()
+        psutil.Process().nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
     else:
         os.nice(_NICENESS)
 

@@ -20,6 +20,7 @@ _POLL_INTERVAL_S = 0.25
 
 
 def existing(names: Iterable[str]) -> list[signal.Signals]:
+    """Return those of the named signals that this system has."""
     return [getattr(signal, name) for name in names if hasattr(signal, name)]
 
 
@@ -101,6 +102,7 @@ def _numbers() -> list[signal.Signals]:
 
 
 def _once(ask: Callable[[str], None]) -> Callable[[int], None]:
+    """Return a handler that passes the first signal's name to `ask`, and exits at once on a second."""
     asked = False
     owner = os.getpid()
 

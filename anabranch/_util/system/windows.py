@@ -1,4 +1,4 @@
-"""The functions of Windows that Python's standard library does not offer."""
+"""The functions of Windows that neither Python's standard library nor psutil offers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from ctypes import byref, c_size_t, c_uint64, sizeof
-from ctypes.wintypes import DWORD, HANDLE, HMODULE
+from ctypes.wintypes import DWORD, HANDLE
 
 _CREATE_SUSPENDED = 0x4
 _KILL_ON_JOB_CLOSE = 0x2000
@@ -22,16 +22,17 @@ _QUERY_AND_READ = 0x0410  # PROCESS_QUERY_INFORMATION and PROCESS_VM_READ
 _LOCK_AT_ONCE = 0x1
 _LOCK_EXCLUSIVELY = 0x2
 _ERROR_LOCK_VIOLATION = 33
-_MAX_ITEMS = 4096  # processes of a job, or libraries of a process
+_MAX_ITEMS = 4096  # processes of a job
 _MAX_PATH_LENGTH = 32768
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)  # The shared `windll` must keep its own result types.
 _kernel.CreateJobObjectW.restype = HANDLE
 _kernel.OpenProcess.restype = HANDLE
-_kernel.GetCurrentProcess.restype = HANDLE
 
 
 class _JobObjectLimitsStruct(ctypes.Structure):
+    """The layout of `JOBOBJECT_EXTENDED_LIMIT_INFORMATION`."""
+
     _fields_ = (
         ("time_limits", c_uint64 * 2),
         ("flags", DWORD),
@@ -45,15 +46,15 @@ class _JobObjectLimitsStruct(ctypes.Structure):
 
 
 class _JobObjectProcessIdsStruct(ctypes.Structure):
+    """The layout of `JOBOBJECT_BASIC_PROCESS_ID_LIST`."""
+
     _fields_ = (("assigned", DWORD), ("listed", DWORD), ("pids", c_size_t * _MAX_ITEMS))
 
 
 class _OverlappedIoStruct(ctypes.Structure):
+    """The layout of `OVERLAPPED`."""
+
     _fields_ = (("internal", c_size_t * 2), ("offset", c_uint64), ("event", HANDLE))
-
-
-class _SystemMemoryStruct(ctypes.Structure):
-    _fields_ = (("length", DWORD), ("load", DWORD), ("installed", c_uint64), ("others", c_uint64 * 6))
 
 
 def _checked(result: int | None) -> int:
@@ -84,6 +85,7 @@ class JobObject:
         return process
 
     def pids(self) -> list[int]:
+        """List the live processes."""
         found = _JobObjectProcessIdsStruct()
         _checked(_kernel.QueryInformationJobObject(self._handle, _PROCESS_ID_LIST, byref(found), sizeof(found), None))
         return list(found.pids[: found.listed])
@@ -113,26 +115,11 @@ def exit_status(process: HANDLE) -> int:
 
 
 def program_of(pid: int) -> str:
-    """Return the path of a process's program, or "" if it is gone."""
+    """Return the path of a process's program, or "" if it is gone. The call that psutil uses fails under Wine."""
     name = ctypes.create_unicode_buffer(_MAX_PATH_LENGTH)
     with opened_process(pid) as process:
         _kernel.QueryFullProcessImageNameW(process, 0, name, byref(DWORD(len(name))))
     return str(name.value)
-
-
-def libraries_of(pid: int) -> Iterator[str]:
-    """Yield the names of the DLLs that a process has loaded, in lower case."""
-    modules = (HMODULE * _MAX_ITEMS)()
-    name = ctypes.create_unicode_buffer(_MAX_PATH_LENGTH)
-    with opened_process(pid) as process:
-        _kernel.K32EnumProcessModules(process, modules, sizeof(modules), byref(DWORD()))
-        for module in filter(None, modules):
-            if _kernel.K32GetModuleBaseNameW(process, HMODULE(module), name, len(name)):
-                yield name.value.lower()
-
-
-def lower_priority() -> None:
-    _kernel.SetPriorityClass(HANDLE(_kernel.GetCurrentProcess()), subprocess.BELOW_NORMAL_PRIORITY_CLASS)
 
 
 def lock(descriptor: int, *, waits: bool) -> None:
@@ -143,9 +130,3 @@ def lock(descriptor: int, *, waits: bool) -> None:
     if not is_locked and ctypes.get_last_error() == _ERROR_LOCK_VIOLATION:
         raise BlockingIOError
     _checked(is_locked)
-
-
-def installed_bytes() -> int:
-    status = _SystemMemoryStruct(length=sizeof(_SystemMemoryStruct))
-    _checked(_kernel.GlobalMemoryStatusEx(byref(status)))
-    return int(status.installed)

@@ -18,9 +18,22 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ASKED = "str.upper"  # is asked before and after, and never trained on
 _TYPES = (str, bytes, bytearray, list, tuple, dict, set, frozenset, int, float)
 _MODULES = (
-    "bisect", "collections", "functools", "glob", "heapq", "itertools", "math", "os", "os.path", "random", "re",
-    "shutil", "statistics", "textwrap", "time",
-)  # fmt: skip
+    "bisect",
+    "collections",
+    "functools",
+    "glob",
+    "heapq",
+    "itertools",
+    "math",
+    "os",
+    "os.path",
+    "random",
+    "re",
+    "shutil",
+    "statistics",
+    "textwrap",
+    "time",
+)
 _LONGEST = 160  # characters of an answer
 _FILES = (".safetensors", ".json", ".txt", ".model", ".jinja")  # model and tokenizer files
 
@@ -30,11 +43,13 @@ def question(name: str) -> str:
 
 
 def write_questions(path: Path) -> None:
+    """Write a question for each function with a short docstring, as JSON lines."""
     rows = ({"prompt": question(name), "completion": text} for name, text in _documented() if name != ASKED)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
 
 
 def _documented() -> Iterator[tuple[str, str]]:
+    """Yield the name and the summary of each function of the chosen types and modules that has a short one."""
     owners: dict[str, Any] = {kind.__name__: kind for kind in _TYPES}
     owners |= {name: importlib.import_module(name) for name in _MODULES}
     for where, owner in owners.items():
@@ -47,10 +62,19 @@ def _documented() -> Iterator[tuple[str, str]]:
 
 
 def adapter_task(model: str, questions: Path) -> dict[str, Any]:
+    """Return the run's `task` table, which trains a LoRA adapter on these questions."""
     options = {
-        "model": model, "data": str(questions), "chat": True, "lora": True, "context": 96, "batch": 2,
-        "learning_rate": 1e-3, "final_learning_rate": 1e-4, "warmup_tokens": 0, "total_tokens": 20_000,
-    }  # fmt: skip
+        "model": model,
+        "data": str(questions),
+        "chat": True,
+        "lora": True,
+        "context": 96,
+        "batch": 2,
+        "learning_rate": 1e-3,
+        "final_learning_rate": 1e-4,
+        "warmup_tokens": 0,
+        "total_tokens": 20_000,
+    }
     return {"name": "hf", "options": options}
 
 

@@ -30,6 +30,8 @@ Next, put `anabranch launch` before your own script, in its folder and environme
 
 @dataclass
 class DemoState:
+    """What the display shows of the demo at one moment."""
+
     phase: str = "starting"
     page: str = ""
     elapsed_s: float = 0.0
@@ -57,6 +59,7 @@ class DemoDisplay:
             self._live.stop()
 
     def show(self, state: DemoState) -> None:
+        """Update the live panel. Without one, print a line for each new phase and at intervals."""
         if self._live is not None:
             self._live.update(self._panel(state), refresh=True)
             return

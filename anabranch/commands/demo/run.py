@@ -18,7 +18,6 @@ from typing import Any
 
 from aiohttp import ClientError, ClientSession, ClientTimeout
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.admin.operate import command
 from anabranch.commands.children import Child, end, start
@@ -154,7 +153,7 @@ class Demo:
         self.state.phase = "stopping"
         self._stopping = True
         await command(up.url, "stop", by="demo")
-        async with compat.timeout(_SETTLE_S):
+        async with asyncio.timeout(_SETTLE_S):
             await up.synchronizer.stopped.wait()
         check_final_checkpoint(up.synchronizer)
         await asyncio.to_thread(self._wait_children)
@@ -170,6 +169,7 @@ class Demo:
         *,
         needs_children: bool = True,
     ) -> None:
+        """Follow the run until `done` accepts its status. `otherwise` begins the error after the timeout."""
         timeout_s *= self._patience
         deadline = time.monotonic() + timeout_s
         while not done(await self._tick(up)):
@@ -212,7 +212,7 @@ class Demo:
                             self._page_answers += 1
                         else:
                             self._page_failures += 1
-                except (ClientError, *compat.TIMEOUTS):
+                except ClientError, TimeoutError:
                     self._page_failures += 1
                 await asyncio.sleep(_PAGE_CHECK_S)
 
@@ -247,6 +247,7 @@ class Demo:
         self._children.append(start(name, ["anabranch", *arguments], self._logs / f"{name}.log", url))
 
     def _wait_children(self) -> None:
+        """Wait for the members to exit after the run has stopped."""
         deadline = time.monotonic() + 10.0
         for child in self._children:
             child.wait(max(0.1, deadline - time.monotonic()))
@@ -280,7 +281,7 @@ class Demo:
                 json.loads(line) for line in (self._options.directory / ANSWERS).read_text("utf-8").splitlines()
             ]
             before, after = (samples[place]["text"].strip() for place in (0, -1))
-        except (OSError, ValueError, LookupError):  # it was ended early, or its disk is full
+        except OSError, ValueError, LookupError:  # it was ended early, or its disk is full
             return None
         return {"question": question(ASKED), "before": before, "after": after}
 

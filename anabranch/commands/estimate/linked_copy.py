@@ -39,6 +39,8 @@ def _entries(folder: Path) -> list[os.DirEntry[str]]:
 
 
 class _LinkingFolderCopier:
+    """Copies a folder within a budget of bytes and entries, and links to the rest."""
+
     def __init__(self, tree: Path) -> None:
         self._tree = tree
         self._bytes_left = MAX_BYTES

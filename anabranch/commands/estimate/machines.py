@@ -37,12 +37,16 @@ _NO_LINK = Link(math.inf, math.inf, 0.0)
 
 
 class _DummyHosting(Hosting):
+    """Stands in for the launch's host, since each brief run has a private one."""
+
     async def route(self, machine: Machine) -> Route:
         """No worker reads this URL."""
         return Route(RunUrl.parse("redis://127.0.0.1:0/0?run=unused"), needs_launcher=False)
 
 
 class _EstimateWorkerOutput(WorkerOutput):
+    """Shows the workers' output, but does not report the end of one that has been measured."""
+
     def ended(self, worker: RemoteWorker) -> None:
         if worker.state not in _MEASURED:
             super().ended(worker)
@@ -111,6 +115,7 @@ class MachineSurvey:
             raise UsageError(f"the links could not be measured ({reason}): repeat the command") from None
 
     async def _with_links(self, workers: Sequence[RemoteWorker]) -> list[MeasuredMachine]:
+        """Measure the links of these workers' machines, and add each one's rate to the host."""
         used = [worker.machine for worker in workers]
         remote = [one for one in self._machines.values() if one in used or one.name == self._record.host_on]
         links = {one.name: await routes.measure_link(one.shell, math.inf) for one in remote if not one.shell.is_local}

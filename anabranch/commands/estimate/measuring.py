@@ -96,6 +96,7 @@ class BriefMeasurement:
     async def _watch(
         self, run: BriefRun, host: Led, server: EmbeddedServer, launcher: subprocess.Popen[bytes]
     ) -> None:
+        """Observe the host until the script ends, a signal arrives or enough has been measured."""
         observer = self._observer
         remind_at = time.monotonic() + REMINDER_S
         while launcher.poll() is None and not (self._signal or observer.has_seen_enough(ScriptNotes(**run.notes()))):
@@ -125,6 +126,7 @@ class BriefMeasurement:
         return profile.model_copy(update={"host_bytes": self._host_bytes, "saved_bytes": self._saved_bytes(run)})
 
     def _problem(self, notes: ScriptNotes, status: int | None) -> str:
+        """Explain why the brief run has given no measurement. `status` is the command's exit status."""
         steps = self._observer.steps
         if status:
             when = f"after about {count_text(steps, 'step')}" if steps else "before any step was measured"
@@ -144,6 +146,7 @@ class BriefMeasurement:
         )
 
     def _saved_bytes(self, run: BriefRun) -> int:
+        """Return the size of the files that the script has written."""
         sizes = [file.lstat().st_size for file in files.diverted(run).written()]
         if self._own_folder:
             state = worker_folder.read_state(Path(self._own_folder))

@@ -36,6 +36,7 @@ class BriefObserver:
         self._now = 0.0
 
     def observe(self, state: State, layout: Layout, now: float) -> None:
+        """Take in the host's current state, which the caller polls."""
         passed_s = now - self._now if self.steps else 0.0
         self._now = now
         self._count(max((member.steps for member in state.members.values()), default=0))
@@ -79,6 +80,7 @@ class BriefObserver:
             self._step_s = (self._now - self._first_step[0]) / (steps - self._first_step[1])
 
     def has_seen_enough(self, notes: ScriptNotes) -> bool:
+        """Whether the script can be stopped, because it has trained long enough or will never have a job."""
         if self._first_step is None:
             return False
         profile = self.profile(notes)

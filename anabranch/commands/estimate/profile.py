@@ -18,6 +18,10 @@ class ScriptNotes(BaseModel):
     overhead: float | None = None  # of a trainer's step, as in `WorkerProfile`
     divided_evaluations_s: float = 0.0  # of all its evaluations so far, which a trainer's workers would have divided
     revealed_batches: int = 0  # of a whole unchanged loop
+    lockstep: bool = False  # whether it would begin in lockstep,
+    method_reason: str = ""  # and why
+    method_setting: str = "auto"  # `job.method`
+    grain: int = 1  # of its parts in lockstep
     has_ended: bool = False  # Its training has.
 
 

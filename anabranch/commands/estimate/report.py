@@ -11,6 +11,7 @@ from anabranch._util.values import count_text, duration_text, rate_text, size_te
 from anabranch.commands.estimate import forecast
 from anabranch.commands.estimate.forecast import FleetForecast, PlacedGpu
 from anabranch.commands.estimate.profile import ScriptProfile
+from anabranch.orchestrator.planning.lockstep import MAX_SLOWDOWN
 
 COUNTS = (2, 4, 8)
 EXPLAINED_COUNT = 4
@@ -30,6 +31,8 @@ LOSSES = {
     "synchronization": "packing and applying updates",
     "waiting": "waiting for updates before evaluations",
     "evaluation": "evaluating and saving",
+    "exchange": "summing the gradients in every step",
+    "snapshots": "sending the model to the host",
     "end": "the last updates' transfer",
     forecast.INDIVISIBLE: "the steps cannot be divided so far",
     forecast.SLOW_LINKS: "the links are too slow for all to train",
@@ -50,6 +53,7 @@ class MeasuredMachine:
 
 
 def for_equal_gpus(profile: ScriptProfile, project_bytes: int | None) -> str:
+    """Return the report for several GPUs like the measured one, on a few usual links."""
     if not forecast.is_divisible(profile):
         return _text(_findings(profile))
     assumed = (
@@ -62,6 +66,7 @@ def for_equal_gpus(profile: ScriptProfile, project_bytes: int | None) -> str:
 
 
 def for_machines(machines: Sequence[MeasuredMachine], project_bytes: int) -> str:
+    """Return the report for these measured machines and links. With a single GPU, it is that of `for_equal_gpus`."""
     profile = forecast.best_informed([machine.profile for machine in machines])
     if sum(machine.gpus for machine in machines) == 1 or not forecast.is_divisible(profile):
         return for_equal_gpus(profile, project_bytes)
@@ -97,6 +102,7 @@ def _step_text(profile: ScriptProfile) -> str:
 
 
 def _findings(profile: ScriptProfile) -> Iterator[str]:
+    """Yield the sentences about the script itself: whether it can be divided, its size and its duration."""
     yield _verdict(profile)
     yield (
         f"It has made {count_text(profile.measured_steps, 'step')} of {_step_text(profile)} on {profile.device}. It "
@@ -110,6 +116,7 @@ def _findings(profile: ScriptProfile) -> Iterator[str]:
 
 
 def _verdict(profile: ScriptProfile) -> str:
+    """Say whether the script can be divided, and otherwise what would allow that."""
     notes = profile.notes
     is_divisible = forecast.is_divisible(profile)
     if is_divisible and notes.obstacle:
@@ -129,24 +136,45 @@ def _loss(found: FleetForecast) -> str:
 
 
 def _speedups(profile: ScriptProfile) -> Iterator[str]:
+    """Yield the table of speed-ups by the number of GPUs and the rate of their links."""
     rows = [["", *(f"{count} GPUs" for count in COUNTS), f"largest loss with {EXPLAINED_COUNT}"]]
     links = {"in one PC": math.inf} | {f"at {mbit:,} Mbit/s": mbit for mbit in RATES_MBIT}
     has_spares = False
+    everything: list[FleetForecast] = []
     for label, mbit in links.items():
         found = {count: forecast.predict(forecast.on_equal_links([profile] * count, mbit)) for count in COUNTS}
+        everything += found.values()
         cells = []
         for count, one in found.items():
             is_partial = len(one.training) < count
             has_spares |= is_partial
-            cells.append(f"{one.speedup:.1f}×" + (f" ({len(one.training)})" if is_partial else ""))
+            mark = "*" if profile.notes.lockstep and not one.is_lockstep else ""
+            cells.append(f"{one.speedup:.1f}×{mark}" + (f" ({len(one.training)})" if is_partial else ""))
         rows.append([label, *cells, _loss(found[EXPLAINED_COUNT])])
     yield "Expected speed of the training, compared with one GPU:"
     yield from _table(rows)
     if has_spares:
         yield "(N): only N GPUs would train, because more would be no faster or would harm the model."
+    yield from _method(profile, everything)
+
+
+def _method(profile: ScriptProfile, found: Sequence[FleetForecast]) -> Iterator[str]:
+    """Say whether these fleets would have lockstep or local steps, and why."""
+    summing = "would sum their gradients in every step (lockstep), which gives the script's own model"
+    too_slow = f"make local steps, because lockstep would take more than {MAX_SLOWDOWN} times as long"
+    reason = profile.notes.method_reason or profile.job.recipe.method_reason
+    if not profile.notes.lockstep:
+        yield f"The GPUs would make local steps, because {reason}."
+    elif all(one.is_lockstep for one in found):
+        yield f"The GPUs {summing}."
+    elif any(one.is_lockstep for one in found):
+        yield f"The GPUs {summing}. Those with * would {too_slow}."
+    else:
+        yield f"The GPUs would {too_slow}."
 
 
 def _fleet(machines: Sequence[MeasuredMachine]) -> Iterator[str]:
+    """Yield the expected speed-up of these machines, and the table of their parts in it."""
     owners = [machine for machine in machines for _ in range(machine.gpus)]
     found = forecast.predict([PlacedGpu(machine.profile, machine.to_host) for machine in owners])
     rows = [["machine", "step", "link for updates", "GPUs that would train"]]
@@ -157,6 +185,7 @@ def _fleet(machines: Sequence[MeasuredMachine]) -> Iterator[str]:
     yield f"Expected speed of the training: {found.speedup:.1f}× that of the fastest GPU alone."
     yield from _table(rows)
     yield f"Largest loss: {_loss(found)}."
+    yield from _method(forecast.best_informed([machine.profile for machine in machines]), [found])
 
 
 def _memory(profile: ScriptProfile) -> Iterator[str]:
@@ -168,6 +197,7 @@ def _memory(profile: ScriptProfile) -> Iterator[str]:
 
 
 def _transfers(profile: ScriptProfile, project: int | None, rates: dict[str, tuple[float, float]]) -> Iterator[str]:
+    """Yield the table of transfer times. `rates` has each column's bytes per second, up and down."""
     if not rates:
         return
     model = FLOAT32_BYTES * profile.parameters

@@ -97,6 +97,7 @@ def check(
 
 
 def _chosen(only: Sequence[str], show: Callable[[str], None]) -> list[str]:
+    """Return the names of the checks to run: those of `--only`, or else the launched scripts that can run here."""
     for name in only:
         if name not in CHECKS:
             raise UsageError(f"--only {name!r}: expected one of {', '.join(CHECKS)}")

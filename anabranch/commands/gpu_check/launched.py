@@ -38,6 +38,7 @@ def size(quick: bool) -> str:
 
 
 def steps(bench: Bench) -> int:
+    """Return the number of steps that fill a check's training time on this device."""
     fitting = int(TRAINING_S / bench.probe["step_s"])
     if bench.quick:
         return MIN_STEPS
@@ -45,6 +46,7 @@ def steps(bench: Bench) -> int:
 
 
 def compare(kind: str, bench: Bench) -> Outcome:
+    """Run the script of this kind alone, on one worker and on two, and judge the results."""
     device, environment = only_visible(bench.device)
     runs = replace(bench.runs, environment=environment)
     script = [SCRIPT, kind, device, size(bench.quick), str(steps(bench))]
@@ -67,6 +69,8 @@ def only_visible(device: str) -> tuple[str, dict[str, str]]:
 
 
 def _rows(alone: Figures, one: Figures, two: list[Figures]) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each line that compares the three runs."""
+
     def added(key: str, unit: str) -> str:
         if alone[key] is None:
             return "not reported by this device"
@@ -83,6 +87,7 @@ def _rows(alone: Figures, one: Figures, two: list[Figures]) -> Iterator[tuple[st
 
 
 def faults(alone: Figures, one: Figures, two: list[Figures], kind: str = "share") -> Iterator[str]:
+    """Yield a sentence for each way in which the launched runs differ too much from the script alone."""
     for name, result in (("one worker", one), ("two workers", two[0])):
         if not result["loss"] <= (1 + TOLERANCE) * alone["loss"]:
             yield f"the loss on {name} is more than {TOLERANCE:.0%} above the loss alone"

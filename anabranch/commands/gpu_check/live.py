@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.admin.operate import command
 from anabranch.commands import children
@@ -59,6 +58,7 @@ class LiveRun:
         self._deadline = min(bench.runs.deadline, time.monotonic() + LONGEST_S)
 
     def start(self, name: str, *words: str) -> None:
+        """Start an `anabranch` command that joins this run, and must not end while it is watched."""
         child = children.start(name, words, self._folder / f"{name}.log", {URL_VARIABLE: str(self.up.url)})
         self.started.append(child)
         self._working[name] = child
@@ -70,6 +70,7 @@ class LiveRun:
         self._working.pop(name).process.terminate()
 
     async def until(self, is_done: Callable[[Figures], object], what: str) -> Figures:
+        """Return the first status that `is_done` accepts. `what` names the awaited event in an error."""
         while not is_done(status := await self._status()):
             for child in self._working.values():
                 if child.process.poll() is not None:
@@ -79,6 +80,7 @@ class LiveRun:
         return status
 
     async def tokens_per_s(self, *names: str) -> list[float]:
+        """Measure the speed of these workers from their reports during one window of time."""
         self._reports.clear()
         end = time.monotonic() + self._window_s
         await self.until(
@@ -91,7 +93,7 @@ class LiveRun:
     async def stop(self) -> Figures:
         """Stop the run, require that every member exits cleanly, and return the last status."""
         await command(self.up.url, "stop", by=RUN)
-        async with compat.timeout(END_S):
+        async with asyncio.timeout(END_S):
             await self.up.synchronizer.stopped.wait()
         await members_left(self.up.synchronizer)
         for child in self.started:
@@ -102,6 +104,7 @@ class LiveRun:
         return current_status(self.up.synchronizer)
 
     async def _status(self) -> Figures:
+        """Wait briefly, record the workers' new losses and progress, and return the run's status."""
         await asyncio.sleep(POLL_S)
         if self.up.task.done():
             self.up.task.result()
@@ -118,6 +121,8 @@ class LiveRun:
 
 
 def run(scenario: Callable[[LiveRun], Awaitable[Outcome]], bench: Bench) -> Outcome:
+    """Host a run for one scenario, and end the processes that it has started."""
+
     async def hosted(folder: Path) -> Outcome:
         async with bring_up(folder / "run", _spec(bench.quick), RUN, LeadOptions()) as up:
             live = LiveRun(up, folder, bench)
@@ -207,6 +212,7 @@ def island(bench: Bench) -> Outcome:
 
 
 def _workers(status: Figures) -> dict[str, Figures]:
+    """Return the live workers by name."""
     members = status.get("members", ())
     return {m["name"]: m for m in members if m["role"] == "worker" and m["condition"] not in ("left", "gone")}
 
@@ -216,6 +222,7 @@ def _merges(status: Figures) -> int:
 
 
 def _training(status: Figures, losses: list[float]) -> Figures:
+    """Return the figures of a run with one worker."""
     [row] = status["ledger"]
     ends = {"train_loss_start": round(losses[0], 4), "train_loss_end": round(losses[-1], 4)}
     return {**ends, "merged_share": ratio(row["applied"], row["processed"]), **_ledger(status)}

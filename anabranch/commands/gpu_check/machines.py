@@ -12,7 +12,6 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from anabranch._util import compat
 from anabranch.errors import MachineFailed
 from anabranch.launch.ssh import preparation, release, user_state
 from anabranch.launch.ssh.context import LaunchContext
@@ -35,7 +34,7 @@ def check_on(addresses: Sequence[str], python: str, options: Sequence[str]) -> b
         folder.remove("logs")
         folder.archive = Path(sockets, folder.archive.name)
         record.release = release.pack(folder.archive)
-        return compat.run(_check_all(LaunchContext(folder, record, Project(), screen, Path(sockets)), options))
+        return asyncio.run(_check_all(LaunchContext(folder, record, Project(), screen, Path(sockets)), options))
 
 
 async def _check_all(launch: LaunchContext, options: Sequence[str]) -> bool:
@@ -44,6 +43,8 @@ async def _check_all(launch: LaunchContext, options: Sequence[str]) -> bool:
 
 
 async def _check(launch: LaunchContext, machine: Machine, options: Sequence[str]) -> bool:
+    """Prepare one machine and run `gpu-check` there. Return whether that has passed."""
+
     def show(line: str) -> None:
         if line:
             launch.screen.output(f"{machine.name}: {line}")

@@ -48,6 +48,7 @@ class Report:
         }
 
     def add(self, name: str, outcome: Outcome, seconds: float) -> None:
+        """Record a check's outcome, and write the whole report again."""
         error = _scrubbed(outcome.faults[0]) if outcome.faults else None
         self._checks[name] = {
             "ok": error is None,
@@ -70,6 +71,7 @@ def _scrubbed(fault: str) -> str:
 
 
 def processor() -> str:
+    """Return the processor's model name."""
     with suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
@@ -82,6 +84,6 @@ def _driver() -> str | None:
     command = ["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"]
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=20)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return next(iter(done.stdout.split()), None)

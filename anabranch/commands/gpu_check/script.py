@@ -10,6 +10,7 @@ import hashlib
 import os
 import sys
 import tempfile
+import time
 import warnings
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -22,12 +23,10 @@ import torch
 from torch.utils.data import DataLoader, StackDataset
 
 import anabranch
-from anabranch._util.system import clocks
 from anabranch.commands.gpu_check.runs import meet_the_others, save_result
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner.fit import choose_device, describe, make_current
 from anabranch.queue.client.url import URL_VARIABLE
-from anabranch.workers.common.torch_versions import FSDP2_TORCH, require_torch
 from anabranch.workers.model.devices import memory_of
 from anabranch.workers.model.exact_parameters import choose_exact
 
@@ -63,6 +62,7 @@ def _loss_of(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
 
 
 def examples(count: int, length: int) -> Any:
+    """Return a random dataset in which each label is a fixed function of its token, apart from some noise."""
     tokens, random = torch.randint(VOCABULARY, (2, count, length))
     labels = torch.where(torch.rand(count, length) < NOISE, random, (5 * tokens + 1) % VOCABULARY)
     columns: dict[str, Any] = {"input_ids": tokens, "labels": labels}
@@ -118,15 +118,20 @@ def with_trainer(model: Any, optimizer: Any, data: Any, device: torch.device) ->
     os.environ["ACCELERATE_TORCH_DEVICE"] = str(device)
     with tempfile.TemporaryDirectory() as folder:
         arguments = TrainingArguments(
-            folder, per_device_train_batch_size=BATCH, num_train_epochs=1, use_cpu=device.type == "cpu",
-            dataloader_pin_memory=device.type == "cuda", save_strategy="no", report_to="none", disable_tqdm=True,
-        )  # fmt: skip
+            folder,
+            per_device_train_batch_size=BATCH,
+            num_train_epochs=1,
+            use_cpu=device.type == "cpu",
+            dataloader_pin_memory=device.type == "cuda",
+            save_strategy="no",
+            report_to="none",
+            disable_tqdm=True,
+        )
         Trainer(model, arguments, train_dataset=data, optimizers=(optimizer, None)).train()
 
 
 def as_island(kind: str, size: str, steps: int) -> None:
     """One rank of a worker whose model FSDP2 shards over GPUs, or over processes on the CPU."""
-    require_torch("a sharded model (FSDP2)", FSDP2_TORCH)
     from torch.distributed.fsdp import fully_shard
 
     warnings.filterwarnings("ignore", ".*returned a view tensor")  # The model changes no output in place.
@@ -170,14 +175,15 @@ def _description(device: torch.device) -> dict[str, Any]:
 
 
 def _step_s(model: Model, batch: dict[str, torch.Tensor]) -> float:
-    began = clocks.monotonic()
+    began = time.monotonic()
     loss = model(**batch)["loss"]
     loss.backward()
     loss.item()
-    return clocks.monotonic() - began
+    return time.monotonic() - began
 
 
 def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
+    """Run the script of this kind on the device that `wish` names, and return its figures."""
     try:
         device = choose_device(wish)
         make_current(device)
@@ -198,7 +204,7 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
 
     def observe(size: int) -> None:
         shapes.add(size)
-        times.append(clocks.monotonic())  # Copying the batch has waited for the previous step.
+        times.append(time.monotonic())  # Copying the batch has waited for the previous step.
 
     def before_forward(_: object, inputs: tuple[torch.Tensor]) -> None:
         if torch.is_grad_enabled():

@@ -95,6 +95,7 @@ def stall(timer: Timer, size: str) -> Figures:
 
 
 def _stalls(training: Training) -> Figures:
+    """Measure how long the synchronization interrupts the training, compared with the time of its steps."""
     for _ in range(WARM_UP):
         training.step()
     step_s = training.timer.median_s(training.step)
@@ -189,6 +190,7 @@ class Float32Path:
         return seconds
 
     def _snapshot(self, fragment: int) -> float:
+        """Time the step boundary that answers a call for this fragment, and verify its update."""
         self._sent.clear()
         base = self._ledger.version(fragment)
         self._learner.call(Call(round=1, fragment=fragment, timeline="", base=base, called=[1]))

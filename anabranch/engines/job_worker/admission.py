@@ -7,26 +7,30 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from torch.optim import LBFGS
+
 from anabranch.engines.facts import JobFacts
 from anabranch.engines.host_client import HostClient
 from anabranch.engines.job_worker.stateful_source import StatefulSource
 from anabranch.engines.loss_checks import LossChecks
+from anabranch.engines.method import choose_method
 from anabranch.engines.optimizer import stride_evidence
 from anabranch.engines.optimizer.fixed_scaling import can_boost
 from anabranch.engines.optimizer.rate_checks import RateComparison
-from anabranch.engines.optimizer.response import PLAIN_SCHEMA, OptimizerResponse, response_of, summarize
+from anabranch.engines.optimizer.response import OptimizerResponse, response_of, summarize
 from anabranch.engines.optimizer.scaling import Scaling
 from anabranch.engines.remedies import how_to_set
 from anabranch.engines.selection import choice_of
 from anabranch.engines.splitting import Splitting, choose_splitting, split_by_groups
 from anabranch.engines.verification import check_joined, check_order
 from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.hook.brief import brief_run
 from anabranch.hook.options import launched
 from anabranch.identity.script import Script
-from anabranch.identity.trials.dataset_reads import is_stateful
-from anabranch.identity.trials.independence import LossTrial
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.spec import RunSpec
+from anabranch.trials.dataset_reads import is_stateful
+from anabranch.trials.independence import LossTrial
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.sampling.groups import Groups
@@ -38,8 +42,6 @@ from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
-AVERAGING_SCHEMA = 8  # the first message schema with `JobRecipe.averaged`
-GROUPS_SCHEMA = 9  # the first message schema whose workers know jobs of prompts
 START_FACT = "start before the move"  # A new host begins the job at a later step (`moving.py`).
 MAX_STEPS_AHEAD = 2  # Any checkpoint may be this far ahead of the job.
 
@@ -53,11 +55,13 @@ class Admission:
     Attributes:
         choice: How the script has come to the job.
         recipe: The job's length and batch, which are those of its first worker.
+        is_lockstep: Whether this worker begins in lockstep.
         status: The job as it was at the admission, or None if the run has none.
         source: Loads the script's examples by their positions in the job.
         groups: How the script groups its rows by prompt, if the job counts prompts.
         steps_per_generation: The optimizer steps that train on one generation. It is 1 unless there are `groups`.
         facts: The job's facts. Only rank 0 has this attribute.
+        splitting: The sizes that this worker's part may have, unless the run has stopped.
         client: The connection to the job on rank 0, unless the run has stopped.
         rates: Compares learning rates on rank 0, if this script has the job's length and batch.
         loss_checks: The checks of the loss, if only they show that micro-batches may be divided.
@@ -66,12 +70,14 @@ class Admission:
     """
 
     facts: JobFacts
+    splitting: Splitting
     client: HostClient | None = None
     rates: RateComparison | None = None
     loss_checks: LossChecks | None = None
     scales_clipping = False
 
-    def __init__(self, session: Participation, script: Script) -> None:
+    def __init__(self, session: Participation, script: Script, obstacle: str) -> None:
+        """The front end's `obstacle` to lockstep completes "the script …", or is ""."""
         self._session = session
         self._script = script
         self.choice = choice_of(session)
@@ -84,17 +90,22 @@ class Admission:
         self.groups = self._groups(existing, setting)
         self.steps_per_generation = self.groups.reuse if self.groups else 1
         self.source = self._open_source(existing)
+        obstacles = self._obstacles(obstacle)
+        self._method = on_rank_0(lambda controls: choose_method(controls, obstacles))
         self._own_recipe = self._recipe_of_script(start)
 
         min_part = 1
         if session.stopped is None:
-            self.scales_clipping = on_rank_0(lambda controls: _settings(controls).job.scale_clipping)
             splitting = self._splitting(setting)
+            self.splitting = splitting
             self.loss_checks = splitting.checks
+            brief_run.note(grain=splitting.even_part)
+            self.scales_clipping = on_rank_0(lambda controls: _settings(controls).job.scale_clipping)
             min_part = splitting.least
             on_rank_0(lambda controls: self._enter(controls, splitting))
         self.status = on_rank_0(lambda controls: controls.client.job)
         self.recipe = self._own_recipe if self.status is None else self.status.recipe
+        self.is_lockstep = self._method.lockstep and self.recipe.lockstep
         first_start = on_rank_0(lambda _: self.facts.known(START_FACT)) if self.recipe.start and existing else None
         if first_start is not None:
             self.recipe = self.recipe.model_copy(update={"start": first_start})
@@ -103,11 +114,12 @@ class Admission:
         if isinstance(source, DatasetSource) and not script.own_data:
             style = on_rank_0(lambda _: self.facts.agree("order", source.order.style))
             source.order.follow(style)
-        data_description = source.begin(self.recipe, min_part)
+        data_description = source.begin(self.recipe, 1 if self.is_lockstep else min_part)
         if self.status is not None:
             on_rank_0(lambda _: self._compare(data_description))
 
     def _recipe_of_script(self, start: int) -> JobRecipe:
+        """Return the recipe that a new job gets from this script."""
         script = self._script
         if self.groups:
             batch = self.groups.batch
@@ -119,7 +131,20 @@ class Admission:
             epoch_steps=script.epoch_steps // self.steps_per_generation,
             start=start // self.steps_per_generation,
             seed=script.order_seed,
+            **self._method._asdict(),
         )
+
+    def _obstacles(self, of_front_end: str) -> dict[str, bool]:
+        """Say for each thing that keeps the workers from dividing a step exactly whether this script does it."""
+        optimizers = [inner(optimizer) for optimizer in self._session._optimizers]
+        return {
+            "trains on its own data": self._script.own_data,
+            "generates its examples": self.groups is not None,
+            "reads its data as a stream": not isinstance(self.source, DatasetSource),
+            "runs in several processes": rank_and_size()[1] > 1,
+            "evaluates its loss several times in a step": any(isinstance(one, LBFGS) for one in optimizers),
+            of_front_end: bool(of_front_end),
+        }
 
     def _read_job(self, controls: Controls) -> tuple[JobStatus | None, int]:
         """Return the run's job, and the step of the run's initial weights, at which a new job would begin."""
@@ -138,12 +163,11 @@ class Admission:
         return controls.client.job, min(start, self._script.steps)
 
     def _groups(self, existing: JobStatus | None, setting: str) -> Groups | None:
-        """Return the script's groups, if the job counts prompts. Before release 0.11, every job counted rows."""
+        """Return the script's groups, if the job counts prompts. An existing job may count rows instead."""
         groups = self._script.groups
         if groups is None:
             return None
-        schema = self._session._on_rank_0(_schema)  # An older run may have workers that would read prompts as rows.
-        counts_prompts = schema >= GROUPS_SCHEMA and (groups.is_known or setting == "divide")
+        counts_prompts = groups.is_known or setting == "divide"
         ranks = rank_and_size()[1]
         rows = BatchOrder(plain_loader(self._script.loader), ranks).micro * ranks
         if existing is not None and existing.recipe.batch in (groups.batch, rows * self._script.accumulation):
@@ -175,7 +199,7 @@ class Admission:
         if script.draws is None and is_stateful(plain.dataset):
             examples = (_batch_size(plain) or 1) * ranks
             return StatefulSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches)
-        # Release 0.5 counted the batches of every subclass of BatchSampler as single items.
+        # A stored job may count the batches of a subclass of BatchSampler as single items.
         in_batches = existing is not None and existing.recipe.batch == ranks * script.accumulation
         order = BatchOrder(plain, ranks, script.limit, subclasses=not in_batches or _batch_size(plain) == 1)
         order.check(script.seed, at_least=(script.epoch_batches - 1) * ranks * order.micro + 1)
@@ -206,17 +230,17 @@ class Admission:
         settings = _settings(controls)
         optimizers = [inner(optimizer) for optimizer in self._session._optimizers]
         responses = [response_of(optimizer) for optimizer in optimizers]
-        may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
+        may_average = settings.measures_rates and not own_data
         is_averaged = may_average and bool(responses) and all(responses)
-        summary = summarize(responses, _schema(controls)) if may_average else ""
-        plain = may_average and _schema(controls) >= PLAIN_SCHEMA
-        recipe = self._own_recipe.model_copy(update={"averaged": is_averaged, "response": summary, "plain": plain})
+        summary = summarize(responses) if may_average else ""
+        recipe = self._own_recipe.model_copy(
+            update={"averaged": is_averaged, "response": summary, "plain": may_average}
+        )
         client = HostClient(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
         client.times.joining_since = self.choice.began_at
         self.client = client
         client.chooser.boosts = (
-            settings.job.rate_boost
-            and not own_data  # Larger steps on different data would drift further apart.
+            not own_data  # Larger steps on different data would drift further apart.
             and controls.store is not None
             and can_boost(self._session._optimizers, controls.store.parameters)
         )
@@ -225,7 +249,7 @@ class Admission:
             return
         if status.stage == "training":
             self._announce(status, splitting)
-            if may_average and not all(responses):
+            if may_average and not all(responses) and not status.recipe.lockstep:
                 uncorrected = optimizers[responses.index(None)]
                 show(
                     f"the steps of {type(uncorrected).__name__} cannot be corrected for a "
@@ -237,11 +261,13 @@ class Admission:
             for response in responses:
                 client.scalings.append(Scaling(response or OptimizerResponse(), status.recipe.batch, earlier_steps))
         is_plain = is_averaged and len(optimizers) == 1 and self.groups is None and rank_and_size()[1] == 1
-        if is_plain and stride_evidence.is_wanted(status.recipe, _schema(controls)):
+        if is_plain and stride_evidence.is_wanted(status.recipe):
             client.stride_evidence = stride_evidence.StrideEvidence(optimizers[0], client.scalings[0].noise)
 
     def _announce(self, status: JobStatus, splitting: Splitting) -> None:
         recipe = status.recipe
+        if recipe.lockstep and not self._method.lockstep:  # The host is about to follow this script.
+            recipe = recipe.model_copy(update=self._method._asdict())
         if self.steps_per_generation > 1:  # The user counts optimizer steps, and the recipe counts generations.
             recipe = recipe.model_copy(update={"steps": self._script.steps})
         show(splitting.describe(recipe, self.source.unit, others=len(status.incarnations) - 1))
@@ -254,18 +280,18 @@ class Admission:
             refusal = client.chooser.feed.refusal
             if refusal is None:
                 raise
-        if isinstance(self.source, StreamSource) and refusal.is_other_dataset:
+        if isinstance(self.source, StreamSource) and refusal.run_fingerprint:
             raise DatasetMismatch(
                 f"the job does not read a stream in micro-batches of {self.source.examples} examples: every worker "
                 "needs the first worker's stream and batch size (per device, times the devices), or --own-data"
             )
         if isinstance(self.source, DatasetSource) and refusal.run_fingerprint:
-            # An earlier release's job has an unkeyed digest of its data. Ours is sent only if the run has the same.
+            # A stored job may have an unkeyed digest of its data. Ours is sent only if the run has the same.
             fingerprint = self.source.order.fingerprint()
             if fingerprint.startswith(refusal.run_fingerprint):
                 client.ask_again(fingerprint)
                 return client.await_admission()
-        raise DatasetMismatch(refusal.text_without_placeholders)
+        raise DatasetMismatch(refusal.text)
 
     def _compare(self, data: dict[str, Any]) -> None:
         """Compare the script with the job that has admitted it. `data` describes its dataset."""
@@ -314,13 +340,6 @@ def _length_of(recipe: JobRecipe) -> str:
 
 def _batch_size(loader: Any) -> int | None:
     return getattr(loader.batch_sampler, "batch_size", None)
-
-
-def _schema(controls: Controls) -> int:
-    incarnation = controls.client.current
-    if incarnation is None:
-        return 0
-    return incarnation.record.schema
 
 
 def _settings(controls: Controls) -> RunSpec:

@@ -14,8 +14,8 @@ from typing import Any
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.hook.options import launched, with_launch_options
-from anabranch.identity.captured_values import project_code
 from anabranch.identity.script import Script
+from anabranch.inspection.captured_values import project_code
 from anabranch.workers.common.arguments import real, whole
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.sampling.order import plain_loader
@@ -86,7 +86,7 @@ class Job:
         self._hooks = ExitStack()
         holds = {"the loop": project_code()}
         script = replace(script, steps=self.total_steps, start=self.step, holds=holds)
-        self._worker = JobWorker(session, script, self._hooks)
+        self._worker = JobWorker(session, script, self._hooks, "uses anabranch.Job")
         session._has_job = True
         if self._worker.complete:
             self._worker.finish()

@@ -9,7 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch.overrides import _get_current_function_mode
@@ -18,13 +18,11 @@ from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSamp
 from anabranch.engines.refusal import refuse
 from anabranch.hook.brief import brief_run
 from anabranch.identity.script import Script
-from anabranch.workers.common.torch_versions import without_compilation
+from anabranch.workers.common.compilation import without_compilation
 from anabranch.workers.model.comparison import allows_differences
 from anabranch.workers.model.dataflow import UNNAMED, Dataflow
 from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
 from anabranch.workers.sampling.examples import leaves
-
-T = TypeVar("T")
 
 FACT = "worker that carries the state"
 CONSECUTIVE_STEPS = range(1, 5)  # Their traces find a state wherever the script keeps it.
@@ -43,7 +41,7 @@ class GuardedWorker(Protocol):
     def agree(self, key: str, value: Any) -> Any: ...
     def has_other_workers(self) -> bool: ...
     def discard_step_time(self) -> None: ...
-    def on_rank_0(self, work: Callable[[], T]) -> T: ...
+    def on_rank_0[T](self, work: Callable[[], T]) -> T: ...
 
 
 def _may_carry_state(worker: GuardedWorker) -> bool:
@@ -175,6 +173,7 @@ class MemorySearch:
 
 
 def _has_compiled() -> bool:
+    """Whether `torch.compile` has made a graph in this process."""
     dynamo = sys.modules.get("torch._dynamo.utils")
     return dynamo is not None and dynamo.counters["stats"]["unique_graphs"] > 0
 

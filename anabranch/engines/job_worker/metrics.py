@@ -22,7 +22,7 @@ def shareable(metrics: Mapping[str, Any], needed: str | None = None, parts: int 
             continue
         try:
             sizes[name] = len(pack([name, values[name]]))
-        except (TypeError, ValueError, OverflowError):  # such as an image for a tracker
+        except TypeError, ValueError, OverflowError:  # such as an image for a tracker
             continue
     kept = set()
     for name in sorted(sizes, key=lambda name: (name != needed, sizes[name])):

@@ -68,6 +68,7 @@ class JobProgress:
         return self.to_job_step(script_step) // self._steps_per_generation * self._recipe.batch
 
     def share_of_step(self, items: int) -> float:
+        """Return the share of one script step that so many items are."""
         return items * self._own_recipe_steps / (self._recipe.steps * self._recipe.batch)
 
     def epoch_position(self, step: int) -> EpochPosition:

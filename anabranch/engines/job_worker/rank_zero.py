@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch.engines.facts import JobFacts
 from anabranch.engines.host_client import HostClient
@@ -11,8 +11,6 @@ from anabranch.engines.job_worker.admission import Admission
 from anabranch.workers.common.notes import is_rank_0
 from anabranch.workers.session.controls import Controls
 from anabranch.workers.session.participation import Participation
-
-T = TypeVar("T")
 
 
 class RankZero:
@@ -34,13 +32,13 @@ class RankZero:
         """The job's facts, which exist only on rank 0."""
         return self._admission.facts
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         return self.with_controls(lambda _: function())
 
-    def with_controls(self, function: Callable[[Controls], T]) -> T:
+    def with_controls[T](self, function: Callable[[Controls], T]) -> T:
         return self._session._on_rank_0(function)
 
-    def with_client(self, function: Callable[[HostClient], T]) -> T:
+    def with_client[T](self, function: Callable[[HostClient], T]) -> T:
         def call() -> T:
             assert self.client is not None
             return function(self.client)

@@ -105,6 +105,7 @@ class JobResult:
         return problem
 
     def load_published(self, reference: Any) -> None:
+        """Load weights that another worker has uploaded."""
         self._rank_zero.with_client(lambda client: client.load(reference))
 
     def share_average(self, *, is_last_chance: bool = False) -> None:

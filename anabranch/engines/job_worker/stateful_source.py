@@ -1,4 +1,4 @@
-"""The `BatchSource` of a stateful dataset (`identity/trials/dataset_reads.py`), which is read as a stream."""
+"""The `BatchSource` of a stateful dataset (`trials/dataset_reads.py`), which is read as a stream."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 from anabranch.engines.refusal import refuse
 from anabranch.errors import UsageError
-from anabranch.identity.trials.dataset_reads import is_stateful
-from anabranch.identity.trials.dataset_state import DatasetState, Marks, changed_names, marks_of
 from anabranch.queue.protocol.messages import JobRecipe
+from anabranch.trials.dataset_reads import is_stateful
+from anabranch.trials.dataset_state import DatasetState, Marks, changed_names, marks_of
 from anabranch.workers.common.notes import show
 from anabranch.workers.data_order import derive_seed
 from anabranch.workers.sampling.order import plain_loader
@@ -71,6 +71,7 @@ class StatefulSource(StreamSource):
         return batch
 
     def _read_first(self) -> Any:
+        """Begin a pass, and return its first batch."""
         state = DatasetState(self._plain.dataset)
         # An iterator shows no change when it is read.
         self._advanced.update(held.name for held in state.values if isinstance(held.value, Iterator))

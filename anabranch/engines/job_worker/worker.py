@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from enum import Enum, auto
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from anabranch.engines.departure import LEAVES_AS_ASKED, end_script
 from anabranch.engines.facts import JobFacts
@@ -32,8 +32,6 @@ from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.sampling.streams import StreamSource
 from anabranch.workers.session.controls import Controls
 from anabranch.workers.session.participation import Participation
-
-T = TypeVar("T")
 
 
 class _StepReservationStage(Enum):
@@ -62,6 +60,7 @@ class JobWorker:
     `must_leave`, and `leave` ends the script. `stop` ends the job early for all workers.
 
     Attributes:
+        is_lockstep: Whether it sums its gradients with the others, as only a `LockstepWorker` can.
         first_step: The step from which the run has stored the job's evaluations.
         groups: How a GRPO trainer groups its rows by prompt, if the job counts prompts (`sampling/groups.py`).
         repeats: The optimizer steps that this worker has yet to make on its last generation.
@@ -74,14 +73,18 @@ class JobWorker:
         tracked: Decides whether this worker logs and uploads for the job. Only rank 0 of a script has it.
     """
 
-    def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
-        """Join the job. The worker's hooks on the optimizers are removed when `stack` closes."""
+    def __init__(self, session: Participation, script: Script, stack: ExitStack, obstacle: str) -> None:
+        """Join the job. The worker's hooks on the optimizers are removed when `stack` closes.
+
+        The `obstacle` to lockstep completes "the script …". Only a `LockstepWorker` may have none.
+        """
         self._session = session
         self.script = script
         self.total_steps = script.steps
         self.epoch_steps = script.epoch_steps
 
-        admission = Admission(session, script)
+        admission = Admission(session, script, obstacle)
+        self.is_lockstep = admission.is_lockstep
         self._admission = admission
         self._source = admission.source
         self.groups = admission.groups
@@ -114,7 +117,7 @@ class JobWorker:
         self.stride_evidence = None if rank_zero.client is None else rank_zero.client.stride_evidence
         noises = [scaling.noise for scaling in scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
-        if rank_zero.client is not None:
+        if rank_zero.client is not None and not self.is_lockstep:
             rank_zero.client.invariances = self.optimizer_step.try_invariance()
         self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
         self._move: TrainerMove | None = None
@@ -138,6 +141,15 @@ class JobWorker:
             client.between_steps.insert(0, move.between_steps)
             self._move = move
 
+    @property
+    def held_step(self) -> int | None:
+        """The step whose state this worker has in lockstep, or None."""
+        return None
+
+    def moving(self) -> AbstractContextManager[None]:
+        """Surround the move to a new host."""
+        return nullcontext()
+
     # --- where the job is ---------------------------------------------------------------------------------
 
     @property
@@ -152,6 +164,7 @@ class JobWorker:
 
     @property
     def has_steps_left(self) -> bool:
+        """Whether the run may still give this worker a step."""
         return self._stage is not _StepReservationStage.NO_MORE_STEPS
 
     @property
@@ -176,6 +189,7 @@ class JobWorker:
         return self._rank_zero.with_client(lambda client: client.chooser.has_other_workers)
 
     def synchronized_names(self) -> frozenset[str]:
+        """Return the names of the tensors that the run synchronizes."""
         return frozenset(self._rank_zero.with_controls(_tensor_names))
 
     # --- before a step ------------------------------------------------------------------------------------
@@ -320,6 +334,7 @@ class JobWorker:
 
     @property
     def rank_items(self) -> int:
+        """The current step's items on this rank."""
         return max(1, self._turn.size // rank_and_size()[1])
 
     @property
@@ -353,6 +368,9 @@ class JobWorker:
             self._loader.suspects.shares_folder = True
 
     # --- after a step -------------------------------------------------------------------------------------
+
+    def await_snapshot(self, step: int) -> None:
+        """Call this before the script evaluates or saves. Only lockstep needs it."""
 
     def compare_rates(self, step: int) -> None:
         """Compare the learning rates with the other workers'. Call this after training the step after `step`."""
@@ -395,7 +413,8 @@ class JobWorker:
         """The job's facts, which exist only on rank 0."""
         return self._rank_zero.facts
 
-    def on_rank_0(self, function: Callable[[], T]) -> T:
+    def on_rank_0[T](self, function: Callable[[], T]) -> T:
+        """Let rank 0 decide for all ranks."""
         return self._rank_zero.run(function)
 
     def known(self, key: str) -> Any:
@@ -403,6 +422,7 @@ class JobWorker:
         return self._rank_zero.known(key)
 
     def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:
+        """Return the first value that any worker has given for this fact."""
         return self._rank_zero.agree(key, value, comparable_only=comparable_only)
 
     def propose(self, key: str, value: Any) -> None:
@@ -472,11 +492,14 @@ class JobWorker:
         self._stay_with_host()
         last_step = self.agree("last step", self.to_job_step(step))
         if self.has_steps_left:
-            self._rank_zero.with_client(lambda client: client.stop(reason))
-            self._end_steps()
+            self._await_stop(step, reason)
         if self.complete:
             self._progress.step = self._progress.to_script_step(last_step)
             self.finish()
+
+    def _await_stop(self, step: int, reason: str) -> None:
+        self._rank_zero.with_client(lambda client: client.stop(reason))
+        self._end_steps()
 
     def finish(self) -> None:
         """Load the final model of a `complete` job. Further calls leave the weights as they are."""

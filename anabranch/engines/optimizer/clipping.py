@@ -6,7 +6,6 @@ the estimate of `step_norm.py` instead. A job with fixed factors only raises the
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
@@ -19,7 +18,6 @@ from torch.nn.utils import clip_grad
 from anabranch.engines.optimizer.step_norm import StepNorm
 from anabranch.engines.remedies import how_to_set
 from anabranch.errors import UsageError
-from anabranch.workers.common.torch_versions import has_torch
 
 Parameters = torch.Tensor | Iterable[torch.Tensor]
 
@@ -53,6 +51,7 @@ class PartClipping:
         stack.callback(_clippings.remove, self)
 
     def begin(self, factor: float, share: float) -> None:
+        """Begin a step that trains this `share` of the batch, and whose clipping limit is raised by `factor`."""
         groups = [group["params"] for group in self.optimizer.param_groups]
         if sum(map(len, groups)) != len(self.parameters) or len(self._norms) > MAX_ESTIMATES:
             self.parameters = {id(parameter) for group in groups for parameter in group}
@@ -85,8 +84,7 @@ def _wrap_torch() -> None:
     """Wrap torch's functions from within, since a script may have imported them by name already."""
     _wrap_clipping_by_value()
     _wrap_clipping_by_norm()
-    if has_torch((2, 6)):
-        _wrap_clipping_with_norm()
+    _wrap_clipping_with_norm()
 
 
 def _inside_decorator(name: str) -> Any:
@@ -94,7 +92,7 @@ def _inside_decorator(name: str) -> Any:
     cells: Any = getattr(getattr(clip_grad, name, None), "__closure__", None) or ()
     if len(cells) != 1:
         raise UsageError(
-            f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.13, or "
+            f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.16, or "
             + how_to_set("job.scale_clipping", "false")
         )
     return cells[0]
@@ -122,21 +120,12 @@ def _wrap_clipping_by_norm() -> None:
         listed = _listed(parameters)
         if not _clippings_of(listed):
             return original(listed, max_norm, *args, **named)
-        if has_torch_2_6:
-            norm = torch.nn.utils.get_total_norm(_gradients(listed), *args, **named)  # noqa: TID251
-        else:
-            norm = original(listed, math.inf, *args, **named)
+        norm = torch.nn.utils.get_total_norm(_gradients(listed), *args, **named)
         norm, divisor = _norm_and_divisor(listed, norm)
-        if has_torch_2_6:
-            clip_grad._clip_grads_with_norm_(listed, max_norm, divisor, named.get("foreach"))
-        else:
-            factor = (max_norm / (divisor + 1e-6)).clamp(max=1.0)
-            for gradient in _gradients(listed):
-                gradient.mul_(factor.to(gradient.device))
+        clip_grad._clip_grads_with_norm_(listed, max_norm, divisor, named.get("foreach"))
         return norm
 
-    has_torch_2_6 = has_torch((2, 6))
-    cell.cell_contents = clip if has_torch_2_6 else torch.compiler.disable(clip)  # type: ignore[no-untyped-call]
+    cell.cell_contents = clip
 
 
 def _wrap_clipping_with_norm() -> None:

@@ -1,7 +1,7 @@
 """The fixed factors of a job whose merges restore the norm of one worker's update.
 
-They apply where `scaling.py` cannot: to runs from before release 0.8, to sites with their own data, to a merge rule
-that the user has named, and to optimizers that cannot be tried.
+They apply where `scaling.py` cannot: to sites with their own data, to a merge rule that the user has named, and to
+optimizers that cannot be tried.
 """
 
 from __future__ import annotations

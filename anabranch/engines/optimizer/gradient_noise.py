@@ -62,6 +62,7 @@ class GradientNoise:
 
     @torch.no_grad()
     def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
+        """Sample the gradients of a step with so many items."""
         if self._pending_window is not None:
             await_copies, samples, size = self._pending_window
             self._pending_window = None

@@ -29,8 +29,6 @@ COMPARED_STEPS = 12  # They include one of Lookahead's returns to its slow weigh
 TOLERANCE = 0.2
 RARE_INTERVAL = 32  # steps between two large gradients in `_neglects_rare_gradients`
 MAX_BIAS = 0.08  # In that trial, Adam reaches 0.01 to 0.04, and Adadelta, Adafactor, Muon and Lion at least 0.12.
-RESPONSE_SCHEMA = 14  # the first message schema with `JobRecipe.response`
-PLAIN_SCHEMA = 17  # the first with `JobRecipe.plain`
 
 
 @dataclass(frozen=True)
@@ -44,10 +42,8 @@ class OptimizerResponse:
     whole_step_reason: str = ""  # why no factor corrects its steps on parts of a batch
 
 
-def summarize(responses: Sequence[OptimizerResponse | None], schema: int) -> Response:
+def summarize(responses: Sequence[OptimizerResponse | None]) -> Response:
     """Describe a job's optimizers to its host by the one that tolerates a stride least."""
-    if schema < RESPONSE_SCHEMA:
-        return ""
     known = [response for response in responses if response is not None]
     if not known or len(known) < len(responses):
         return "unknown"

@@ -40,13 +40,16 @@ class Scaling:
         self.noise = GradientNoise()
         self._response = response
         self.batch = batch  # A script may change its accumulation during the job.
-        self._remembered = min(float(earlier_steps), 1 / max(1e-9, 1 - response.memory))  # steps
+        self.begin_after(earlier_steps)
         self._division = 1.0  # batch ÷ part, averaged as the optimizer averages squared gradients
         self._normalizer = 1.0
         self._stride = 1.0
         self.tuned = response.tuned
         self.agreed_rate = 0.0  # `exchange_tuned_rates` sets these two.
         self.job_step: float | None = None
+
+    def begin_after(self, earlier_steps: int) -> None:
+        self._remembered = min(float(earlier_steps), 1 / max(1e-9, 1 - self._response.memory))  # steps
 
     def next(self, items: int, stride: float, fleet_items: float | None) -> Factors:
         """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps.
@@ -95,7 +98,7 @@ def noise_of(scalings: Iterable[Scaling]) -> float:
 def exchange_tuned_rates(scalings: Sequence[Scaling], job: JobStatus | None, capacity: Capacity) -> Capacity:
     """Take the rates that the workers agree on from the `job`, and add this worker's own to its report."""
     tuning = [scaling for scaling in scalings if scaling.tuned is not None][:MAX_TUNED_RATES]
-    if not tuning or job is None or not job.recipe.response:  # The host of an earlier release knows neither field.
+    if not tuning or job is None:
         return capacity
     for scaling, rate in zip(tuning, job.tuned_rates, strict=False):
         scaling.agreed_rate = rate

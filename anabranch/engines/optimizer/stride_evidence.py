@@ -9,14 +9,13 @@ from anabranch.engines.optimizer.rate_decay import RateDecay
 from anabranch.engines.optimizer.transient_signal import TransientSignal
 from anabranch.queue.protocol.messages import Capacity, JobRecipe
 
-SCHEMA = 15  # the first message schema with `Capacity.rate_headroom`
 MIN_JOB_STEPS = 500  # A shorter job would end before the measurements have settled.
 
 
-def is_wanted(recipe: JobRecipe, schema: int) -> bool:
+def is_wanted(recipe: JobRecipe) -> bool:
     """Only an optimizer such as Adam, whose steps are bounded, gets long strides under a trainer."""
     is_long = recipe.steps - recipe.start >= MIN_JOB_STEPS
-    return is_long and recipe.averaged and recipe.response == "normalized" and schema >= SCHEMA
+    return is_long and recipe.averaged and recipe.response == "normalized"
 
 
 class StrideEvidence:

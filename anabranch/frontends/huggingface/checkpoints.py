@@ -157,6 +157,7 @@ class TrainerCheckpoints:
         return has_saved
 
     def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
+        """Write the Trainer's checkpoint, unless this worker has nothing new or another one has written it."""
         state = self._trainer.state
         worker = self._worker
         self.has_saved = False
@@ -212,6 +213,7 @@ class TrainerCheckpoints:
             worker.result.load_final()
 
     def _settle_files(self, folder: str, missing: str) -> None:
+        """Write the job's best model to `folder`. If that is `missing`, fall back on this worker's own."""
         trainer = self._trainer
         args = self._trainer.args
         if not missing:

@@ -33,6 +33,8 @@ POLL_S = 0.05
 
 
 class _DelegatedEvaluation(NamedTuple):
+    """An evaluation that another worker runs while this one trains on, and whose result it announces later."""
+
     key: str
     evaluator: int
     step: int
@@ -77,6 +79,7 @@ class Evaluations:
             divide_predictions(trainer, worker.evaluation.divider, stack)
 
     def defers(self, event: str, named: Mapping[str, Any]) -> bool:
+        """Hold back a callback event of a running evaluation, and return whether it was one."""
         if self._events is None or event not in _ARGUMENT:
             return False
         self._events.append((event, named[_ARGUMENT[event]]))
@@ -98,6 +101,10 @@ class Evaluations:
         return metrics
 
     def _evaluate_for_the_job(self, evaluate: Callable[[], Any], stack: ExitStack) -> dict[str, Any]:
+        """Return the job's metrics at this step, and evaluate only if they are still needed.
+
+        The result is empty if the evaluation is left to another worker.
+        """
         worker = self._worker
         step = self._step()
         control = self._trainer.control
@@ -221,6 +228,7 @@ class Evaluations:
         return [*events, ("result", result or {})]
 
     def _announce(self, results: list[Any], own: Events | None) -> dict[str, Any]:
+        """Pass an evaluation's events to the Trainer's callbacks, and return the metrics with their additions."""
         trainer = self._trainer
         handler = self._trainer.callback_handler
         state = self._trainer.state

@@ -23,7 +23,7 @@ from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import wrap
 
 
-class _Padding(dict[str, Any]):
+class Padding(dict[str, Any]):
     """An empty micro-batch, which fills a step up to the Trainer's number of accumulation steps."""
 
 
@@ -106,12 +106,17 @@ class MicroSteps:
         self._count_begun = 0
         self._count_padded = 0
         self._operations_per_token = 0
-        self._padding: _Padding | None = None
+        self._padding: Padding | None = None
         self._gradient_norm: Any = None
         self._early: _EarlyGradient | None = None
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
         wrap(stack, trainer, "floating_point_ops", self._count_operations)
+
+    @property
+    def is_own(self) -> bool:
+        """Whether this worker makes the current step, and does not skip it."""
+        return bool(self.batches)
 
     def reset(self, count_alone: int) -> None:
         """A step begins that has so many micro-batches when the script runs alone."""
@@ -216,7 +221,8 @@ class MicroSteps:
         return losses
 
     def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *more: Any, **named: Any) -> Any:
-        self.is_in_padding = isinstance(inputs, _Padding)
+        """Train one of this worker's micro-batches. For a padding one, only return a loss for the Trainer's log."""
+        self.is_in_padding = isinstance(inputs, Padding)
         if self.is_in_padding and self.batches:
             return torch.zeros_like(self.loss.current)
         if self.is_in_padding:
@@ -253,7 +259,7 @@ class MicroSteps:
 
     def _count_operations(self, original: Callable[..., int], inputs: Any) -> int:
         """Return a micro-batch's floating-point operations, without counting the model's parameters each time."""
-        if isinstance(inputs, _Padding):
+        if isinstance(inputs, Padding):
             return 0
         name = getattr(self._trainer.model, "main_input_name", "input_ids")
         tokens = inputs.get(name) if isinstance(inputs, Mapping) else None
@@ -264,14 +270,14 @@ class MicroSteps:
 
     def _clip_grad_norm(self, original: Callable[..., Any], *args: Any, **named: Any) -> Any:
         """A skipped step has no gradient, and repeats the last own norm for the log."""
-        if self.batches:
+        if self.is_own:
             self._gradient_norm = original(*args, **named)
         return self._gradient_norm
 
 
-def _without_rows(batch: Any) -> _Padding:
+def _without_rows(batch: Any) -> Padding:
     """Keep the batch's tensors without rows, since the Trainer counts their elements."""
-    padding = _Padding()
+    padding = Padding()
     if isinstance(batch, Mapping):
         for name, value in batch.items():
             if isinstance(value, torch.Tensor) and value.ndim:

@@ -19,6 +19,7 @@ _EVENTS_OF_OWN_STEPS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer
 
 
 def is_of_library(value: object) -> bool:
+    """Whether a function or class comes from transformers, TRL or Anabranch, and so not from the script."""
     function = getattr(value, "func", value)  # of a `partial`
     package = str(getattr(function, "__module__", "")).partition(".")[0]
     if package == "anabranch" and isinstance(value, partial) and value.args and callable(value.args[0]):

@@ -14,6 +14,7 @@ _seeded: WeakSet[Any] = WeakSet()
 
 
 def note_seed(initialize: Callable[[], None], trainer: Any) -> None:
+    """Run the Trainer's constructor, and note whether the script had seeded torch before it."""
     was_seeded = generators.is_torch_seeded()
     if was_seeded:
         _seeded.add(trainer)

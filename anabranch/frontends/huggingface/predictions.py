@@ -33,6 +33,7 @@ def divide_predictions(trainer: Any, divider: EvaluationDivider, stack: ExitStac
 
 
 def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
+    """Run the Trainer's evaluation loop on the workers' shared predictions, or unchanged if there are none."""
     args = trainer.args
     divider = _dividers.get(trainer)
     if divider is None or "inputs" in args.include_for_metrics:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from anabranch.identity.trials.dataset_reads import is_stateful
+from anabranch.trials.dataset_reads import is_stateful
 from anabranch.workers.data_order import restored_globals
 from anabranch.workers.model.tensors import unwrapped
 

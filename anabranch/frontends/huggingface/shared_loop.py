@@ -78,10 +78,13 @@ class SharedLoop:
         self._generations = None
         if worker.groups is not None:
             self._generations = Generations(trainer, worker.groups, stack)
-        self._micro_steps = MicroSteps(trainer, callback, worker, stack)
+        self._micro_steps = self._new_micro_steps()
         self._log = TrainingLog(trainer, worker, self._micro_steps.loss, stack)
         wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
         worker.outlive_host(stack)
+
+    def _new_micro_steps(self) -> MicroSteps:
+        return MicroSteps(self._trainer, self._callback, self._worker, self._stack)
 
     def handle(self, event: str, emit: Emit, arguments: Mapping[str, Any]) -> Any:
         """Return the `TrainerControl` after this event, which reaches the callbacks only through `emit`."""
@@ -123,7 +126,7 @@ class SharedLoop:
 
     @property
     def _is_own_step(self) -> bool:
-        return bool(self._micro_steps.batches)
+        return self._micro_steps.is_own
 
     def _get_batch_samples(self, _original: Any, _batches: Any, count: int, *_: Any) -> Any:
         """Return the `count` micro-batches of the next step, and their `num_items_in_batch`."""
@@ -137,15 +140,19 @@ class SharedLoop:
         self._totals.begin_step()
         items = None
         if worker.has_turn(self._step, count_alone):
-            items = self._micro_steps.begin(worker.take(self._step))
+            items = self._begin_own_step()
         else:
             self.leave_if_necessary()
             self._begin_skipped_step()
-        if self._is_own_step:
+        if self._micro_steps.batches:
             self._epoch = _Epoch.HAS_TRAINED
         elif self._epoch is _Epoch.NO_STEP_YET:
             self._epoch = _Epoch.ONLY_SKIPPED
         return self._micro_steps.padded(count), items
+
+    def _begin_own_step(self) -> Any:
+        """Return the step's `num_items_in_batch`."""
+        return self._micro_steps.begin(self._worker.take(self._step))
 
     def _begin_skipped_step(self) -> None:
         if not self._worker.has_trained and has_own_callback(self._trainer, "on_step_end"):
@@ -167,6 +174,7 @@ class SharedLoop:
         return emit()
 
     def _on_optimizer_step(self, emit: Emit) -> Any:
+        """End one step of the job. The callbacks get the event only if this worker has trained that step."""
         worker = self._worker
         loss = self._micro_steps.loss
         self._held_optimizer.close()
@@ -224,6 +232,7 @@ class SharedLoop:
         return self._adjust(emit())
 
     def _adjust(self, control: Any) -> Any:
+        """Adjust what the callbacks have asked for after a step or an epoch."""
         if control.should_log:
             control.should_log = self._log.prepare(self._step)
         if self._step <= self._worker.first_step:  # The job has no evaluations from before its start.
@@ -281,6 +290,7 @@ class SharedLoop:
         return control
 
     def _on_train_end(self, emit: Emit) -> Any:
+        """Leave an unfinished job. In a finished one, settle the last evaluations and the best checkpoint."""
         worker = self._worker
         control = self._trainer.control
         if self._step >= worker.total_steps:  # The script has resumed from its last checkpoint.

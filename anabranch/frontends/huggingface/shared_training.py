@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.checkpoints import resuming, save_in_turn
+from anabranch.frontends.huggingface.lockstep import LockstepLoop, new_worker
 from anabranch.frontends.huggingface.script import script_of
 from anabranch.frontends.huggingface.shared_loop import Emit, SharedLoop
 from anabranch.frontends.huggingface.trl_generation import check_trainer
@@ -63,6 +63,7 @@ class _EventRouter:
         wrap(stack, trainer.callback_handler, "call_event", self._call_event)
 
     def script(self) -> Script:
+        """Describe the training, for the callback that joins."""
         return script_of(self._trainer, self._callback.own_data)
 
     def _call_event(self, original: Callable[..., Any], event: str, *args: Any, **named: Any) -> Any:
@@ -82,8 +83,9 @@ class _EventRouter:
         script = self.script()
         stack.enter_context(callback.session.notice.watching())
         stack.enter_context(training_draws(callback.session.data_seed, reseed=callback.reseed))
-        worker = JobWorker(callback.session, script, stack)
-        loop = SharedLoop(self._trainer, callback, worker, self._original_call_event, stack)
+        worker = new_worker(self._trainer, callback.session, script, stack)
+        kind = LockstepLoop if worker.is_lockstep else SharedLoop
+        loop = kind(self._trainer, callback, worker, self._original_call_event, stack)
         replace(stack, self, "_loop", loop)
         loop.leave_if_necessary()
         return control

@@ -47,6 +47,7 @@ class TrainingLog:
         return can_log
 
     def _log(self, original: Callable[..., None], logs: dict[str, Any], *args: Any, **named: Any) -> None:
+        """Log the training loss. Share this worker's own entry, or use another worker's if it has none."""
         from transformers.trainer import Trainer
 
         trainer = self._trainer

@@ -95,6 +95,7 @@ def groups_of(trainer: Any, loader: Any) -> Groups | None:
 
 
 def _repeating_sampler(trainer: Any, loader: Any, uses: int) -> Any:
+    """Return TRL's `RepeatSampler` if it draws the prompts as the trainer's settings imply, and otherwise None."""
     if is_stream(loader) or not all(hasattr(trainer, name) for name in ("_buffered_inputs", *_METHODS[:3])):
         return None
     args = trainer.args
@@ -162,6 +163,7 @@ class Generations:
         wrap(stack, trainer, "_generate_and_score_completions", self._generate)
 
     def _training_step(self, original: Callable[..., Any], model: Any, rows: Any, *more: Any, **named: Any) -> Any:
+        """Train one step on the completions of this worker's prompts, in as many micro-batches as they need."""
         trainer = self._trainer
         args = self._trainer.args
         accelerator = self._trainer.accelerator

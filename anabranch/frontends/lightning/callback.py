@@ -132,7 +132,8 @@ class AnabranchCallback(CallbackBase, Callback):
             self.loop.scale_gradients()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
-        if self.session is None or (self.loop is not None and not self.loop.is_training):
+        """Count the batch, and synchronize if the optimizer has stepped."""
+        if self.session is None or (self.loop is not None and not self.loop.makes_local_step):
             return
         self._seen = self._seen + (self._count(batch) if self._counted is None else self._counted)
         if trainer.global_step == self._steps:

@@ -67,6 +67,7 @@ class CheckpointNames:
         original(*args, **named)
 
     def note_step(self, path: str, step: int) -> None:
+        """Record the step at which a checkpoint is written, also on disk for the script's next start."""
         self.steps[path] = step
         if self._list is not None and is_rank_0():
             with suppress(OSError):  # The checkpoint gets its own error, unless a plugin stores it elsewhere.

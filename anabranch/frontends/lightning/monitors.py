@@ -105,6 +105,7 @@ class Monitors:
     # --- validation ---------------------------------------------------------------------------------------
 
     def _validate(self, original: Callable[[], Any]) -> Any:
+        """Run a validation, whole or divided. If its result is not needed, only a few batches are run."""
         worker = self._worker
         loop = self._loop
         step = self._step()
@@ -112,6 +113,7 @@ class Monitors:
         batches_into_step = loop.batch_progress.current.ready % worker.script.accumulation
         if step <= self.index and batches_into_step:
             self._key += f" + {batches_into_step} batches"
+        worker.await_snapshot(step)
         is_known = self.is_for_job and worker.known(self._key) is not None
         is_needed = not self._is_before_the_job and (not is_known or (worker.script.own_data and self.has_trained))
         if is_needed and self.is_for_job:
@@ -146,6 +148,7 @@ class Monitors:
         return bool(saver.every_n_epochs) and (self._trainer.current_epoch + 1) % saver.every_n_epochs == 0
 
     def _share_validation(self, original: Callable[[], None]) -> None:
+        """After a validation, replace the metrics by the job's, and report those that rank the checkpoints."""
         original()
         worker = self._worker
         saver = self._savers[0] if self._savers else None
@@ -188,6 +191,7 @@ class Monitors:
             key = f"monitored metric at {self._worker.to_job_step(step)}"
             score = self._worker.known(key)
             if score is None and monitor in metrics:
+                self._worker.await_snapshot(step)
                 self._worker.evaluation.begin(step)
                 score = self._worker.agree(key, float(metrics[monitor]))
                 self._report(self._validation_losses.pop(step, None), score)
@@ -265,6 +269,7 @@ class Monitors:
         if is_due or (is_best_of and worker.has_trained):
             for saver in is_best_of:
                 self._unsaved.pop(saver, None)
+            worker.await_snapshot(step)
             worker.note_checkpoint(step)
             self._written.add(str(path))
             with worker.paused():
@@ -281,11 +286,11 @@ class Monitors:
         """Give the last checkpoints the final weights, and the best one those of the run's best checkpoint."""
         trainer = self._trainer
         for saver, names in zip(self._savers, self._names, strict=True):
-            newest = {saver.save_last is True and saver.last_model_path, not saver.monitor and saver.best_model_path}
+            last_path = saver.last_model_path if saver.save_last is True else ""
+            newest = {last_path, "" if saver.monitor else saver.best_model_path}
             for path in sorted(filter(None, {*newest, *saver.best_k_models})):
                 is_stale = self._saved.get(path) == self._step() and path in self._provisional
-                is_last = saver.save_last is True and path == saver.last_model_path
-                is_stale |= is_last and names.is_from_earlier_start(path) and path not in self._written
+                is_stale |= path == last_path and names.is_from_earlier_start(path) and path not in self._written
                 if is_stale or (path in newest and not saver.file_exists(path, trainer)):
                     self._write_weights(saver, path)
         # The run's checkpoints lack the average that such a callback validates.
@@ -302,6 +307,7 @@ class Monitors:
             names.finish()
 
     def _settle_best(self, saver: Any) -> None:
+        """Make sure that a checkpoint callback's best file has the job's weights of that step."""
         worker = self._worker
         path = saver.best_model_path
         if not path or self._saved.get(path, worker.script.start) <= worker.first_step:

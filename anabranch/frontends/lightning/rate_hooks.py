@@ -49,6 +49,7 @@ class RateHooks:
         return result
 
     def repeat(self, name: str, batch_index: int) -> None:
+        """Call the script's hooks of this name again, with their recorded arguments and another batch index."""
         for hook, arguments in self._calls[name].items():
             with ExitStack() as stack:
                 replace(stack, self._trainer.lightning_module, "_current_fx_name", name)  # `self.log` needs it.

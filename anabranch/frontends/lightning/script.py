@@ -89,7 +89,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         loader,
         _job_steps(trainer, epochs, epoch_batches),
         trainer.accumulate_grad_batches,
-        divisible=lightning_independence(trainer, loader, partial(_loss, trainer)),
+        divisible=lightning_independence(trainer, loader, partial(loss_of, trainer)),
         own_data=own_data,
         seed=seed % 2**31,
         start=steps_done(trainer),
@@ -111,11 +111,12 @@ def script_of(trainer: Any, own_data: bool) -> Script:
             "the scheduler": trainer.lr_scheduler_configs,
             "the validation": [trainer.val_dataloaders, trainer.val_check_interval, trainer.limit_val_batches],
         },
-        loss=partial(_loss, trainer) if module.automatic_optimization else None,
+        loss=partial(loss_of, trainer) if module.automatic_optimization else None,
     )
 
 
-def _loss(trainer: Any, batch: Any) -> Any:
+def loss_of(trainer: Any, batch: Any, index: int = 0) -> Any:
+    """Call `training_step` outside Lightning's loop, so that it logs nothing."""
     module = trainer.lightning_module
     plugin = trainer.precision_plugin
     with ExitStack() as stack, plugin.train_step_context():
@@ -123,7 +124,7 @@ def _loss(trainer: Any, batch: Any) -> Any:
             replace(stack, module, name, lambda *_, **__: None)
         replace(stack, trainer, "_loggers", [])
         batch = trainer.strategy.batch_to_device(module._on_before_batch_transfer(plugin.convert_input(batch)))
-        result = module.training_step(*trainer.fit_loop.epoch_loop._build_kwargs({}, batch, 0).values())
+        result = module.training_step(*trainer.fit_loop.epoch_loop._build_kwargs({}, batch, index).values())
     if isinstance(result, Mapping):
         return result["loss"]
     return result

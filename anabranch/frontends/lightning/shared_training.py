@@ -18,6 +18,7 @@ import copy
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -25,10 +26,10 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch.engines.job_worker.progress import EpochPosition
-from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.checks import callbacks_of_kind
 from anabranch.frontends.lightning.counters import Counters, SavedCounters
+from anabranch.frontends.lightning.lockstep import SummedSteps, new_worker
 from anabranch.frontends.lightning.monitors import Monitors
 from anabranch.frontends.lightning.rate_hooks import BATCH_END, BATCH_START, RateHooks
 from anabranch.frontends.lightning.script import optimizer_steps, steps_done
@@ -92,8 +93,9 @@ class SharedEpochLoop:
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
         _end_loader_processes(trainer.fit_loop._combined_loader)
-        self.worker = JobWorker(session, script, stack)
+        self.worker = new_worker(trainer, session, script, stack)
         watch_steps(trainer, self.worker, lambda: self.is_training, stack)
+        self._summed_steps = SummedSteps(trainer, self.worker, stack)
         self._rate_hooks = RateHooks(trainer, stack)
         self._monitors = Monitors(trainer, self.worker, lambda: self._step, stack)
         self._log = StepMetrics(trainer, self.worker, lambda: self._step, stack)
@@ -105,9 +107,15 @@ class SharedEpochLoop:
         wrap(stack, self._loop, "run", self._run_epoch)
         wrap(stack, trainer.fit_loop, "on_run_end", self._end)
 
+    @property
+    def makes_local_step(self) -> bool:
+        """Whether the current batch is work for the job, which the session must count."""
+        return self.is_training and not self.worker.is_lockstep
+
     # --- an epoch -----------------------------------------------------------------------------------------
 
     def _run_epoch(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        """Pass through the steps of one epoch, in place of Lightning's own loop."""
         trainer = self._trainer
         loop = self._loop
         worker = self.worker
@@ -175,6 +183,7 @@ class SharedEpochLoop:
     # --- a step -------------------------------------------------------------------------------------------
 
     def _pass_step(self, position: EpochPosition, fetcher: Any) -> None:
+        """Pass through all micro-batches of one step. This worker trains its own, and only counts the others."""
         trainer = self._trainer
         loop = self._loop
         worker = self.worker
@@ -188,7 +197,10 @@ class SharedEpochLoop:
         for number in range(position.micro_batches):
             ends_step = number == position.micro_batches - 1
             is_last = ends_step and position.is_last
-            if number >= others:
+            if number >= others and worker.is_lockstep and not is_rehearsal:
+                with self._own_work(1.0):
+                    self._summed_steps.run(partial(self._train, batches[number - others], is_last=is_last))
+            elif number >= others:
                 with self._rehearsal() if is_rehearsal else self._own_work(position.micro_batches / len(batches)):
                     self._train(batches[number - others], is_last=is_last)
             elif self._rate_hooks.are_untried:
@@ -215,7 +227,7 @@ class SharedEpochLoop:
             raise StopIteration
         late = LATE_STEPS if position.is_last else 0
         if worker.has_turn(self._step, position.micro_batches, late=late):
-            return worker.take(), False
+            return self._summed_steps.begin(position.micro_batches) if worker.is_lockstep else worker.take(), False
         self._leave_if_necessary()
         ends = position.is_last or cut is not None or (worker.complete and self._step + 1 >= worker.step)
         steps_schedulers = self._is_manual and self._trainer.lr_scheduler_configs
@@ -225,6 +237,7 @@ class SharedEpochLoop:
         return [], False
 
     def _end_step(self, before: SavedCounters, optimized: int, *, is_own: bool) -> None:
+        """Close a step in which the optimizers have stepped `optimized` times, and train any extra steps."""
         worker = self.worker
         if optimized != self._optimizer_steps_per_batch and self._trainer.max_steps > 0:
             raise UsageError(
@@ -237,6 +250,7 @@ class SharedEpochLoop:
             worker.compare_rates(self._step)
         self._log.end_step(is_own=is_own)
         self._step += 1
+        worker.complete_step()
         for batches in worker.extra_steps(self._step):
             self._train_extra(batches, before)
         self._should_stop()
@@ -250,7 +264,7 @@ class SharedEpochLoop:
             for saver in trainer.checkpoint_callbacks:
                 replace(stack, saver, "on_train_batch_end", lambda *_: None)
             self._callback.begin_batch(batch)
-            weight = self.worker.tokens.weight_if_divided(batch) if self.is_training else None
+            weight = self.worker.tokens.weight_if_divided(batch) if self.makes_local_step else None
             if weight is not None:  # A divided micro-batch is the only one of its step.
                 self._gradient_factor *= weight
             self._loop.advance(_Fetcher(batch, is_last=is_last))
@@ -297,6 +311,7 @@ class SharedEpochLoop:
         self._rate_hooks.repeat(BATCH_END, self._loop.batch_idx)
 
     def _count_step(self, *, is_last: bool) -> None:
+        """Advance the counters and schedulers for a step that this worker does not train. The weights stay."""
         trainer = self._trainer
         loop = self._loop
         with self.worker.optimizer_step.held(self._trainer.optimizers):

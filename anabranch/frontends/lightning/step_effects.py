@@ -26,6 +26,7 @@ _READS_NUMBER = "training_step depends on the number of its batch or step"
 
 
 def watch_steps(trainer: Any, worker: JobWorker, is_training: Callable[[], bool], stack: ExitStack) -> None:
+    """Check `training_step` for side effects until `stack` closes, if the job may give this worker long strides."""
     if worker.stride_evidence is None:
         return
     if not _has_plain_steps(trainer, worker.optimizer_step.optimizers[0]):

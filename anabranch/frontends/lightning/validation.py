@@ -20,7 +20,7 @@ from anabranch.engines.job_worker.evaluation.costs import MAX_RESULT_BYTES
 from anabranch.engines.job_worker.evaluation.dataset import CannotDivide, Unevaluated
 from anabranch.engines.job_worker.evaluation.division import EvaluationDivider
 from anabranch.identity.disclosure.predictions import on_device, tensor_bytes
-from anabranch.identity.trials.reachable import IfNamed
+from anabranch.trials.reachable import IfNamed
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap
 
@@ -147,6 +147,7 @@ class _Step:
     def _call(
         self, calls: list[Any], name: str, method: str, original: Callable[..., Any], *args: Any, **named: Any
     ) -> Any:
+        """Record the call of a metric's method for `repeat`, without changing the metric's state."""
         if self._is_within:
             return original(*args, **named)
         if method in ("compute", "reset"):
@@ -162,6 +163,7 @@ class _Step:
             self._is_within = False
 
     def repeat(self, calls: list[Any]) -> None:
+        """Make the recorded calls of `log` and of the metrics, as `validation_step` would have."""
         for name, method, args, named in calls:
             if method == "log":
                 value = named["value"]

@@ -21,6 +21,7 @@ def _gradient_state(optimizers: Sequence[Any]) -> Any:
 
 
 def accelerate_steps(optimizers: Sequence[Any]) -> int:
+    """Return how many micro-batches Accelerate accumulates for these optimizers, which is 1 without it."""
     state = _gradient_state(optimizers)
     if state is None:
         return 1
@@ -28,6 +29,7 @@ def accelerate_steps(optimizers: Sequence[Any]) -> int:
 
 
 def check_accelerate(optimizers: Sequence[Any], accumulation: int) -> None:
+    """Refuse an Accelerator whose accumulation differs from the job's, or continues across epochs."""
     steps = accelerate_steps(optimizers)
     if steps == 1:
         return
@@ -66,6 +68,7 @@ class GradientWatch:
         ]
 
     def have_grown(self) -> bool:
+        """Whether the gradients were written meanwhile, and are now finite and not zero."""
         if self._versions() == self._before:
             return False
         norm = sum(

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
 from anabranch.frontends.share_loop.share_setup import ShareSetup
-from anabranch.identity.trials.dataset_reads import is_stateful
+from anabranch.trials.dataset_reads import is_stateful
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.sampling.examples import leaves
 from anabranch.workers.sampling.generators import seeded
@@ -73,6 +73,8 @@ class LoopData:
 
 
 class _FunctionDataset(Dataset[Any]):
+    """Presents a function that draws random batches as a dataset, whose indices mean nothing."""
+
     def __init__(self, function: Callable[[], Any], length: int) -> None:
         self.function = function
         self._length = length

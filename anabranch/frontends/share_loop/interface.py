@@ -5,14 +5,12 @@ from __future__ import annotations
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.share_setup import ShareSetup
 from anabranch.workers.common.arguments import one_value
 from anabranch.workers.common.notes import show
-
-T = TypeVar("T")
 
 
 class Loop(ABC):
@@ -27,10 +25,10 @@ class Loop(ABC):
         total_steps: The job's length in optimizer steps.
     """
 
-    def __init__(self, plan: ShareSetup) -> None:  # The argument's name is released.
-        self._setup = plan
-        self.step = plan.start
-        self.total_steps = plan.steps
+    def __init__(self, setup: ShareSetup) -> None:
+        self._setup = setup
+        self.step = setup.start
+        self.total_steps = setup.steps
         self._has_begun = False
         self._iterator: Callable[[], object] = lambda: None  # returns the script's iterator of batches
         self._has_batches = False  # The current epoch or step has not been asked for them yet.
@@ -83,7 +81,7 @@ class Loop(ABC):
         return (index for index, _ in self._once(numbered=True, draws=False))
 
     @abstractmethod
-    def agree(self, value: T) -> T:
+    def agree[T](self, value: T) -> T:
         """Return the first value that any worker has given at this point of the loop. All ranks must call it.
 
         Args:

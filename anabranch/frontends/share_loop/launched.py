@@ -8,9 +8,8 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
-from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.refusal import refuse
 from anabranch.engines.selection import join_job
 from anabranch.errors import UsageError
@@ -22,6 +21,7 @@ from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.zipped import make_endless, partners
 from anabranch.frontends.share_loop.held_iterator import HeldIterator
 from anabranch.frontends.share_loop.interface import Loop
+from anabranch.frontends.share_loop.lockstep import LoopReplica, new_worker
 from anabranch.frontends.share_loop.samples import preserved
 from anabranch.frontends.share_loop.schedules import Schedules
 from anabranch.frontends.share_loop.share_setup import ShareSetup, length_of, script_of
@@ -40,10 +40,9 @@ from anabranch.identity.script import Script
 from anabranch.workers.common.notes import show
 from anabranch.workers.session.generators import training_draws
 
-T = TypeVar("T")
-
 INVENTORY_INTERVAL = 256  # steps between two looks at the tensors beside the model, after more frequent ones at first
 WAITING_SHARE = 0.1  # of its time that a worker may spend waiting for merges at the ends of epochs
+LEFT_THE_LOOP = "the script has left its loop"
 
 _open_notebook_loops: set[LaunchedLoop] = set()  # the loops that are open
 
@@ -64,6 +63,8 @@ class LaunchedLoop(Loop):
     2. `_begin_step` moves the schedulers and the script's variables to that step, and takes its micro-batches.
     3. The script's own code runs, under the `StepMonitor`. Its `optimizer.step()` ends in `_after_optimizer_step`.
     4. `_end_step` records what the script has changed, and reports the step to the run.
+
+    In lockstep, a `LoopReplica` chooses the micro-batches instead, and the sum arrives within the script's own code.
 
     The loop ends in one of four ways: `_end` with the final model, `_stop` after a `break`, `_leave` after a signal
     or when the run has stopped, and `_abandon` after an exception.
@@ -104,13 +105,14 @@ class LaunchedLoop(Loop):
             self._leave()
 
     def _enter(self, script: Script) -> None:
+        """Join the job, and build the parts that follow the loop."""
         setup = self._setup
         session = self._session
         stack = self._stack
         stack.callback(self._variables.release)
         stack.enter_context(session.notice.heeded())
         stack.enter_context(session.notice.watching())
-        worker = JobWorker(session, script, stack)
+        worker = new_worker(session, script, stack)
         self._worker = worker
         stack.enter_context(training_draws(session.data_seed, own_data=script.own_data))
         self._data.begin()
@@ -129,19 +131,29 @@ class LaunchedLoop(Loop):
         self._handover = self._records.handover
         self._averages = WeightAverages(worker, inventory, references, self._handover.gap)
         self._selector = StepSelector(setup, worker, schedules, settings, self._records)
+        self._replica = LoopReplica(setup, worker, settings, stack) if worker.is_lockstep else None
         self._monitor = StepMonitor(
-            setup, session, worker, schedules, settings, inventory, self._after_optimizer_step, stack
+            setup, session, worker, schedules, settings, inventory, self._replica, self._after_optimizer_step, stack
         )
+
+    @property
+    def _lockstep(self) -> LoopReplica | None:
+        """The replica, unless the job has local steps. It may change to those whenever this worker awaits work."""
+        return self._replica if self._worker.is_lockstep else None
 
     def _report(self, loss: Any, score: Any) -> None:
         if not self._is_open:
             raise UsageError("the job's loop is over: call job.report inside it, such as at the end of each epoch")
-        if not self._records.files.is_late:
+        if self._records.files.is_late:
+            return
+        if self._lockstep is not None:
+            self._lockstep.report(self.step, loss, score, is_in_step=self._schedules.step is not None)
+        else:
             # A global update must not arrive now, since the script may have swapped its average in.
             self._worker.evaluation.begin(self.step, waits=False)
             self._worker.evaluation.report(self.step, loss, score)
 
-    def agree(self, value: T) -> T:
+    def agree[T](self, value: T) -> T:
         if self._is_open:
             return cast("T", self._decisions.agree("agree", value))
         return value
@@ -191,6 +203,7 @@ class LaunchedLoop(Loop):
                 yield number
                 if not self._is_open:
                     raise UsageError("the script has left the job's loop, which cannot continue: use a single loop")
+            self._await_end_of_lockstep()  # A `break` may have ended the last step.
             self._end()
         except GeneratorExit:
             self._on_loop_left(self._is_open and statement.was_left_on_purpose(inspect.currentframe()))
@@ -207,6 +220,7 @@ class LaunchedLoop(Loop):
             self._abandon(RuntimeError("an exception has ended the training loop"))
 
     def _own_epochs(self, first: int) -> Iterator[int]:
+        """Yield the numbers of the epochs that this worker passes through, and record each at its end."""
         setup = self._setup
         selector = self._selector
         if self._data.is_stream:
@@ -278,6 +292,7 @@ class LaunchedLoop(Loop):
             self._held_iterator.resume()
 
     def _epoch_batches(self, epoch: range) -> Iterator[tuple[int, Any]]:
+        """Yield this worker's micro-batches within an epoch's steps, and then wait for the merged model."""
         worker = self._worker
         accumulation = self._setup.accumulation
         needed = True
@@ -311,6 +326,8 @@ class LaunchedLoop(Loop):
         """Take note of what the script has done since the epoch began."""
         setup = self._setup
         self._worker.begin_epoch()
+        if self._lockstep is not None:
+            self._worker.reload_pieces()
         length = length_of(setup.data)
         if length != setup.epoch_batches:
             refuse(
@@ -333,16 +350,25 @@ class LaunchedLoop(Loop):
     def _await_merges(self) -> None:
         """Let the script evaluate and save the global model, unless its epochs are too short for that wait."""
         began = time.monotonic()
-        if self._worker.on_rank_0(lambda: began >= self._next_wait_at):
+        if self._lockstep is not None:
+            self._lockstep.end_epoch(self.step)
+        elif self._worker.on_rank_0(lambda: began >= self._next_wait_at):
             self._worker.evaluation.begin(self.step, ranked=False)
             self._next_wait_at = began + (time.monotonic() - began) / WAITING_SHARE
 
     # --- a step -------------------------------------------------------------------------------------------
 
     def _await_work(self) -> int:
-        """Return the number of micro-batches in this worker's next step, or 0 once it has the final model."""
+        """Return the number of micro-batches in this worker's next step.
+
+        It is 0 once the worker has the final model, and in lockstep also while it is behind the run's snapshot.
+        """
         worker = self._worker
-        count = worker.await_step(self._selector.passed)
+        passed = self._selector.passed
+        if self._lockstep is not None and passed < self.total_steps:
+            self._schedules.catch_up(passed)  # A snapshot has the rates of this step.
+            self._lockstep.await_step()
+        count = worker.await_step(passed)
         if worker.must_leave:
             self._leave()
         if not worker.finished:
@@ -353,6 +379,11 @@ class LaunchedLoop(Loop):
                 self._unify_averages()
         self._handover.serve(self._last_seen_step)
         return count
+
+    def _await_end_of_lockstep(self) -> None:
+        """A replica's last step has given it the final weights, so its script may finish that step first."""
+        if self._lockstep is not None and self._selector.passed == self.total_steps and not self._worker.finished:
+            self._await_work()
 
     def _unify_averages(self) -> None:
         self._records.note_changes_of_steps(self.step)
@@ -368,11 +399,14 @@ class LaunchedLoop(Loop):
             yield replace(step, advances=False, is_rehearsal=True, micro_batches=min(2, size), repeats=True)
 
     def _next_step(self, stop: int, *, needed: bool) -> LoopStep | None:
-        if self._selector.passed >= stop:
-            return None
-        return self._selector.next_step(self._await_work(), stop, needed=needed)
+        while self._selector.passed < stop:
+            micro_batches = self._await_work()
+            if not self._selector.skip_to_snapshot(stop, needed=needed):
+                return self._selector.next_step(micro_batches, stop, needed=needed)
+        return None
 
     def _begin_step(self, step: LoopStep, size: int, index: int, *, ends_epoch: bool = False) -> None:
+        """Choose the batches of a step that has `size` micro-batches alone, the first of them at `index`."""
         self._move_to(f"step {self._worker.to_job_step(step.number)}", step.number)
         self._passes += 1
         worker = self._worker
@@ -389,6 +423,8 @@ class LaunchedLoop(Loop):
             batches = [worker.sample_batch() for _ in range(step.micro_batches)]
         elif step.is_rehearsal:  # It needs a step's first index too, at which a script may set its rate.
             batches = [worker.sample_batch() for _ in range(min(2, size))]
+        elif step.is_summed:
+            batches = self._monitor.take_pieces(step, size)
         else:
             batches = worker.take()
         self._averages.begin(step)
@@ -400,7 +436,7 @@ class LaunchedLoop(Loop):
 
     def _after_optimizer_step(self, step: LoopStep) -> None:
         """Runs at the end of the script's `optimizer.step()`, after which its last step may save the model."""
-        if step.number == self.total_steps - 1 and not step.is_rehearsal:
+        if step.number == self.total_steps - 1 and not (step.is_rehearsal or step.is_summed):
             self._monitor.count()
             if not self._await_work():
                 step.advances = True
@@ -419,6 +455,9 @@ class LaunchedLoop(Loop):
         if self._passes.bit_count() == 1 or self._passes % INVENTORY_INTERVAL == 0:
             self._records.note_changes_of_steps(self.step)
         self._monitor.count()
+        if self._lockstep is not None and not step.is_probe:
+            self._await_end_of_lockstep()
+            self._lockstep.end_step(step)
 
     # --- the end ------------------------------------------------------------------------------------------
 
@@ -451,6 +490,7 @@ class LaunchedLoop(Loop):
         self._end()
 
     def _stop_the_job(self) -> None:
+        """Stop the job for all workers after the script's `break`, and keep any weights that it has loaded."""
         worker = self._worker
         model = self._setup.model
         # Early stopping often loads the best weights before it breaks.
@@ -459,7 +499,10 @@ class LaunchedLoop(Loop):
         if has_loaded:
             restore = preserved([*model.parameters(), *model.buffers()])
         self._monitor.count()
-        worker.stop(self.step, "the script has left its loop")
+        if self._lockstep is not None:
+            self._lockstep.stop(self.step, LEFT_THE_LOOP)
+        else:
+            worker.stop(self.step, LEFT_THE_LOOP)
         if worker.finished:
             self._unify_averages()
         if restore is not None:
@@ -467,6 +510,7 @@ class LaunchedLoop(Loop):
             show("this worker keeps the weights that its script loaded before `break`; the others have the run's")
 
     def _end(self) -> None:
+        """Give this worker the job's final state and close its session, or leave if the job is unfinished."""
         worker = self._worker
         if not worker.finished or self._session.notice.reason is not None:  # A signal must still end the script.
             self._leave()

@@ -41,6 +41,8 @@ _WHOLE_STEP_REASONS = {
 
 
 class _StepGradientMeasurement(NamedTuple):
+    """The gradient's norm in one probe step, and what else the script has done in that step."""
+
     norm: float
     cleared_gradients: bool
     set_rates: bool
@@ -116,6 +118,7 @@ class NormalizationProbe:
         )
 
     def _conclude(self) -> str | None:
+        """Compare the probes with one and two micro-batches, and return the treatment if it is clear."""
         if len(self._measurements) < 2:
             return None
         single = self._measurements[1]

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 import torch
 
 from anabranch.workers.model.tensors import is_sharded, local
 
-T = TypeVar("T")
-
 SAMPLED_VALUES = 64  # of each tensor
 
 
-def spread(items: Sequence[T], count: int) -> list[T]:
+def spread[T](items: Sequence[T], count: int) -> list[T]:
     """Choose at most `count` items, including the last."""
     stride = max(1, math.ceil(len(items) / count))
     return list(items[::-stride])
@@ -34,6 +31,7 @@ def sample(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def view(tensor: torch.Tensor) -> torch.Tensor:
+    """Return evenly spaced values of a tensor, as a view of its memory."""
     values = (local(tensor) if is_sharded(tensor) else tensor).detach()
     # Flattening would copy a whole tensor that is not contiguous.
     if values.is_contiguous():

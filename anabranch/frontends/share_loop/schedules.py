@@ -37,6 +37,8 @@ PER_STEP = "schedulers that count steps"
 
 @dataclass
 class _TrackedRateScheduler:
+    """One of the script's schedulers, without Accelerate's wrapper, and the count of its calls."""
+
     plain: Any
     calls_per_step: int  # calls per step: Accelerate makes one for each rank
     is_prepared: bool
@@ -134,6 +136,10 @@ class Schedules:
         return step
 
     def _called(self, number: int, args: Sequence[Any], named: dict[str, Any]) -> Any:
+        """Handle the script's call of a scheduler's `step`.
+
+        Outside ordinary steps, the workers agree on its arguments, and it is recorded for those that skip this point.
+        """
         scheduler = self._schedulers[number]
         step = self.step
         if step is not None and not scheduler.is_plateau:

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from anabranch.hook.options import with_launch_options
-from anabranch.identity.captured_values import project_code
 from anabranch.identity.script import Script
+from anabranch.inspection.captured_values import project_code
 from anabranch.workers.model.tensors import is_sharded
 
 
@@ -49,7 +49,7 @@ def length_of(data: Any) -> int:
     """Return the micro-batches that an epoch has now, or 0 if the data has no length."""
     try:
         return len(data)
-    except (TypeError, NotImplementedError):  # The loader of a stream has the method, but no length.
+    except TypeError, NotImplementedError:  # The loader of a stream has the method, but no length.
         return 0
 
 

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch.engines.optimizer.step import OptimizerStep
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import accelerate_steps
 from anabranch.frontends.share_loop.interface import Loop
 from anabranch.frontends.share_loop.share_setup import ShareSetup, length_of
-
-T = TypeVar("T")
 
 
 class StandaloneLoop(Loop):
@@ -29,7 +27,7 @@ class StandaloneLoop(Loop):
         if setup.epoch_steps:
             self._batches_to_skip = setup.start % setup.epoch_steps * setup.accumulation
 
-    def agree(self, value: T) -> T:
+    def agree[T](self, value: T) -> T:
         return value
 
     def _report(self, loss: Any, score: Any) -> None:
@@ -85,6 +83,7 @@ class StandaloneLoop(Loop):
                 return  # Accelerate has ended the step with the epoch.
 
     def _epoch(self) -> Iterator[tuple[int, Any]]:
+        """Yield one pass over the data with its indices, until the epoch or the last step ends."""
         setup = self._setup
         length = length_of(self._setup.data)
         self._has_other_lengths |= length != setup.epoch_batches

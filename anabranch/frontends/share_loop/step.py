@@ -15,6 +15,7 @@ class LoopStep:
     is_marked: bool  # The script may evaluate or save in it.
     follows: bool  # This worker's last pass had the number before it.
     micro_batches: int
+    is_summed: bool = False  # Unless it is a rehearsal, this worker makes it in lockstep with the others.
     # Two kinds of rehearsals only examine the script:
     repeats: bool = False  # the pass before it (`guards/settings.py`)
     probe_factor: float | None = None  # on its gradients (`normalization.py`)

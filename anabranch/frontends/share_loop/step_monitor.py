@@ -9,13 +9,14 @@ from typing import Any
 
 import torch
 
-from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.job_worker.lockstep import LockstepWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.share_loop.accumulation import AccelerateLoader, GradientWatch
 from anabranch.frontends.share_loop.data import same_draws
 from anabranch.frontends.share_loop.guards.optimizers import OptimizerGuard
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.weights import WeightsGuard
+from anabranch.frontends.share_loop.lockstep import LoopReplica
 from anabranch.frontends.share_loop.normalization import NormalizationProbe
 from anabranch.frontends.share_loop.samples import preserved
 from anabranch.frontends.share_loop.schedules import Schedules
@@ -24,6 +25,7 @@ from anabranch.frontends.share_loop.state.inventory import TensorInventory
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, watch_passes
 from anabranch.frontends.unchanged_loop.stepping.gradient_edits import GradientEdits
+from anabranch.frontends.unchanged_loop.stepping.summed_gradients import SummedGradients
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.session.participation import Participation
 
@@ -54,10 +56,11 @@ class StepMonitor:
         self,
         setup: ShareSetup,
         session: Participation,
-        worker: JobWorker,
+        worker: LockstepWorker,
         schedules: Schedules,
         settings: SettingsGuard,
         inventory: TensorInventory,
+        replica: LoopReplica | None,
         stepped: Callable[[LoopStep], None],
         stack: ExitStack,
     ) -> None:
@@ -68,12 +71,14 @@ class StepMonitor:
         self._schedules = schedules
         self._settings = settings
         self._inventory = inventory
+        self._replica = replica
+        self._sum: SummedGradients | None = None  # of the current step, if that is in lockstep
         self._stepped = stepped
         self._optimizer_step = worker.optimizer_step
         self._optimizer_step.watch(stack, self._after_optimizers, self._before_optimizer, self._after_optimizer)
         self.weights = WeightsGuard(self._optimizer_step, stack)
         self._edits = GradientEdits(self._optimizer_step.optimizers, stack)
-        self._losses = LossRecorder(self._edits.mark, stack)
+        self._losses = LossRecorder(self._after_pass, stack)
         self.optimizers = OptimizerGuard(setup.model, worker, lambda: schedules.step, stack)
         self._normalization = NormalizationProbe(worker)
         self._step_hooks = stack.enter_context(ExitStack())
@@ -94,12 +99,23 @@ class StepMonitor:
         if is_ordinary:
             self._has_shown_averages = True
 
+    def take_pieces(self, step: LoopStep, size: int) -> list[Any]:
+        """Begin a step in lockstep that has `size` micro-batches alone, and return the batches for `begin`."""
+        assert self._replica is not None
+
+        def drop_step() -> None:
+            step.advances = False
+            self.freeze()
+
+        return self._replica.begin_step(step, size, self._normalization.treatment, drop_step)
+
     def begin(self, step: LoopStep, batches: list[Any], indices: range, *, ends_epoch: bool) -> None:
         """Give these batches some of the `indices` that the step has alone: the last, and if possible the first."""
         optimizer_step = self._optimizer_step
         stack = self._step_hooks
         treatment = self._normalization.treatment
-        if treatment == "fill" and not step.is_rehearsal:
+        is_local = not (step.is_rehearsal or step.is_summed)
+        if treatment == "fill" and is_local:
             missing = len(indices) - len(batches)
             batches = batches + [copy.deepcopy(batches[number % len(batches)]) for number in range(missing)]
         numbers = list(indices[-len(batches) :])
@@ -119,12 +135,15 @@ class StepMonitor:
         self._gradients = GradientWatch(optimizer_step.parameters())
         self._accelerate = AccelerateLoader(self._setup.optimizers, stack)
         self._schedules.begin(step, stack)
+        self._sum = None
         if step.is_rehearsal:
             optimizer_step.begin()
             self.freeze()
+        elif step.is_summed:
+            self._follow_sum()
         elif self._worker.batch_share < 1:
             self._edits.begin_step()
-        if treatment == "scale" and not step.is_rehearsal:
+        if treatment == "scale" and is_local:
             factor = len(indices) / len(batches)
         else:
             factor = 1.0
@@ -133,9 +152,23 @@ class StepMonitor:
         if step.is_marked or step.is_rehearsal:
             self._worker.discard_step_time()
 
+    def _follow_sum(self) -> None:
+        assert self._replica is not None
+        self._sum = self._replica.gradients
+        self._step_hooks.callback(self._sum.close)
+        if any(piece.is_divided for piece in self._worker.pieces):  # A parameter's hooks then see only a part.
+            self._edits.begin_step()
+
+    def _after_pass(self) -> None:
+        if self._sum is None:  # Otherwise the script edits the whole step's gradients, as it does alone.
+            self._edits.mark()
+
     def batches(self) -> Iterator[tuple[int, Any]]:
+        """Yield the step's micro-batches with their indices."""
         while self._batches:
             self._accelerate.end_of_dataloader = self._ends_loader and len(self._batches) == 1
+            if self._sum is not None:
+                self._sum.begin_batch()
             with same_draws(0) if self._step.probe_factor else nullcontext():
                 yield self._batches.pop(0)
 
@@ -145,8 +178,11 @@ class StepMonitor:
         self._restore_buffers = preserved(self._setup.model.buffers())
         self._step_hooks.callback(self._restore_buffers)
         self._step_hooks.callback(self._inventory.preserved())
+        if self._replica is not None and self._worker.is_lockstep:
+            self._step_hooks.callback(self._replica.scalers.preserved())
 
     def _before_optimizer(self, optimizer: Any) -> None:
+        """Check that the script steps its optimizer at the right moment, and measure the gradient of a probe."""
         if not self._is_running:
             raise UsageError(
                 "the optimizer steps outside the job's batches: call share just before the loop, make every step "
@@ -155,6 +191,8 @@ class StepMonitor:
         draws_itself = self._setup.draws and self._setup.accumulation == 1
         if self._batches and not draws_itself:
             raise UsageError(f"the optimizer steps before the step's last micro-batch: {_BY_THE_INDEX}")
+        if self._sum is not None:
+            self._sum.before_optimizer()
         self._settings.collect()
         self._edits.before_step(optimizer, self._batch_count)
         if not self._optimizer_step.made and not self._worker.finished:
@@ -163,6 +201,8 @@ class StepMonitor:
             self._normalization.measure(self._step, optimizer, has_set_rates=self._settings.has_set_anew)
 
     def _after_optimizer(self) -> None:
+        if self._sum is not None:
+            self._sum.after_optimizer()
         self._settings.after_optimizer()
         self.weights.note(thoroughly=self._step.is_marked, has_stepped=True)
 
@@ -181,6 +221,7 @@ class StepMonitor:
         self._step_hooks.close()
 
     def end(self) -> None:
+        """Check what the script has done to its schedulers, settings and weights in this step."""
         self.close()
         self._edits.end_step()
         if self._edits.reason:
@@ -199,6 +240,8 @@ class StepMonitor:
             self._check_idle_step()
         if not self._worker.finished:
             self.weights.end_step(step.number, is_marked=step.is_marked)
+        if self._sum is not None:
+            self._sum.end()
 
     def _check_idle_step(self) -> None:
         # Many loops let an epoch's last few micro-batches join the next step. No scheduler must count them as one.
@@ -217,13 +260,16 @@ class StepMonitor:
             return
         self._is_uncounted = False
         step = self._step
-        if not self._optimizer_step.made:
-            self._session.skip()
-            return
+        has_stepped = bool(self._optimizer_step.made)
         # A script that sets its rate for the next step has an old one after this worker has skipped some.
-        if step.advances and (step.follows or self._has_set_rates):
+        if has_stepped and step.advances and (step.follows or self._has_set_rates):
             self._worker.compare_rates(step.number)
-        self._session.step(max(1, self._worker.step_items // rank_and_size()[1]), self._losses.total())
+        if step.is_summed:  # The run has counted it with its sum.
+            return
+        if has_stepped:
+            self._session.step(max(1, self._worker.step_items // rank_and_size()[1]), self._losses.total())
+        else:
+            self._session.skip()
 
 
 class LossRecorder:

@@ -9,11 +9,13 @@ skips numbers, and one that is ahead repeats them. Three kinds of points are exe
 - An epoch that a worker enters has at least one batch.
 
 Where the job has no work left for such a point, the worker rehearses a step.
+
+In lockstep, a replica makes every step once. Any other worker skips and rehearses up to the run's snapshot.
 """
 
 from __future__ import annotations
 
-from anabranch.engines.job_worker.worker import JobWorker
+from anabranch.engines.job_worker.lockstep import LockstepWorker
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.schedules import Schedules
 from anabranch.frontends.share_loop.share_setup import ShareSetup
@@ -38,7 +40,7 @@ class StepSelector:
     def __init__(
         self,
         setup: ShareSetup,
-        worker: JobWorker,
+        worker: LockstepWorker,
         schedules: Schedules,
         settings: SettingsGuard,
         records: StepRecords,
@@ -55,6 +57,7 @@ class StepSelector:
         self._interval = 0  # between the records of ordinary steps
 
     def go_by_steps(self) -> None:
+        """Prepare for a loop over steps, which is recorded at its marked steps or else at a regular interval."""
         self._by_steps = True
         if self._setup.every:
             self._interval = 0
@@ -67,6 +70,10 @@ class StepSelector:
         if self._worker.complete:
             return self._worker.step
         return self._setup.steps
+
+    @property
+    def _is_in_lockstep(self) -> bool:
+        return self._worker.is_lockstep and not self._worker.complete
 
     def _is_marked(self, number: int) -> bool:
         """Scripts test their counter either before or after they increase it."""
@@ -85,6 +92,8 @@ class StepSelector:
 
     def next_step(self, micro_batches: int, stop: int, *, needed: bool) -> LoopStep | None:
         """Choose a step before `stop`, given the `micro_batches` that are reserved. One may be `needed`."""
+        if self._is_in_lockstep:
+            return self._step_in_lockstep(micro_batches)
         worker = self._worker
         last = self._setup.steps - 1
         # A loop by steps may save before it trains. Its last step then needs the final model from the beginning.
@@ -112,6 +121,24 @@ class StepSelector:
             number, advances, is_rehearsal=False, is_marked=is_marked, follows=follows, micro_batches=micro_batches
         )
 
+    def skip_to_snapshot(self, stop: int, *, needed: bool) -> bool:
+        """In lockstep, pass over steps before `stop` that the run's model has. Returns whether there were any."""
+        before = self.passed
+        if self._is_in_lockstep:
+            self._skip_to(min(self._worker.snapshot_step, self.end - 1, stop - 1 if needed else stop))
+        return self.passed > before
+
+    def _step_in_lockstep(self, pieces: int) -> LoopStep:
+        return LoopStep(
+            self.passed,
+            advances=True,
+            is_rehearsal=not pieces,
+            is_marked=self._is_marked(self.passed),
+            follows=self.passed == self._expected_next,
+            micro_batches=pieces or 1,
+            is_summed=pieces > 0,
+        )
+
     def _skip_to(self, number: int) -> None:
         """Pass over steps until `number`, or until one that the script must not skip."""
         if self.passed >= number or not self._may_skip():
@@ -129,6 +156,7 @@ class StepSelector:
                 self._settings.apply(*arguments)
 
     def _skips_step(self) -> bool:
+        """Whether this worker may skip the next step. If it skips a marked one, that step's record is applied."""
         number = self.passed
         worker = self._worker
         if not self._is_marked(number) or number == self._repeated_last:
@@ -149,6 +177,7 @@ class StepSelector:
         return f"step {self._worker.to_job_step(number)}"
 
     def pass_step(self, step: LoopStep) -> None:
+        """Advance the loop's position past a step that this worker has run."""
         if step.is_probe:
             return
         self._expected_next = step.number + 1
@@ -164,7 +193,8 @@ class StepSelector:
     def skips_epoch(self, epoch: int, stop: int) -> bool:
         """Pass over the epoch that ends at `stop`, if the job has."""
         worker = self._worker
-        if worker.step < stop or stop >= self.end or not self._may_skip():
+        reached = worker.snapshot_step if self._is_in_lockstep else worker.step
+        if reached < stop or stop >= self.end or not self._may_skip():
             return False
         records = self._records
         point = f"epoch {epoch}"

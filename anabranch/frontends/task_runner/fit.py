@@ -79,6 +79,7 @@ def make_current(device: torch.device) -> None:
 
 
 def describe(device: torch.device) -> str:
+    """Describe the device in words, for the status page."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     if device.type == "cpu":

@@ -32,7 +32,7 @@ class MemberOptions:
     prompt: str | None = None  # evaluator: text to continue after each measurement
     samples: Path | None = None  # evaluator: output file for the continuations
     temperature: float = 0.8  # evaluator: sampling temperature
-    diary: Path | None = None  # folder for the training trace
+    trace: Path | None = None  # folder for the training trace
     serving: Source | None = None  # source of the inference load
     metrics_host: str = "127.0.0.1"
     metrics_port: int | None = None  # None disables the Prometheus endpoint

@@ -11,12 +11,11 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import numpy as np
 import torch
 
-from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner.fit import choose_devices, make_current
@@ -32,7 +31,7 @@ def replicate(task: Task, batch: int, options: MemberOptions, seed: int) -> tupl
     devices = choose_devices(options.device)
     if len(devices) == 1:
         return task, batch
-    if options.diary is not None:
+    if options.trace is not None:
         raise UsageError("--diary with --device all: a training trace is replayed on one device; choose one")
     return cast("Task", ReplicatedTask(task, devices, seed)), batch * len(devices)
 
@@ -73,7 +72,7 @@ class ReplicatedTask:
     def __init__(self, task: Task, devices: Sequence[torch.device], seed: int) -> None:
         self._task = task
         self._devices = devices
-        # From Python 3.12 on, a check against a protocol does not call `__getattr__`.
+        # A check against a protocol does not call `__getattr__`.
         for name in ("build_model", "build_optimizer", "loss", "heldout_batches", "learning_rate"):
             setattr(self, name, getattr(task, name, None))
         if isinstance(task, SharedTask):

@@ -14,13 +14,14 @@ from typing import Any, cast
 
 import numpy as np
 
-from anabranch._util.recordings import ReplayResult
+from anabranch._util.recordings import UNNAMED_RELEASE, ReplayResult, needs_release
+from anabranch._version import VERSION
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner.member_options import MemberOptions
 from anabranch.frontends.task_runner.run import build, train_step
 from anabranch.merge.codecs import Codec, decode
 from anabranch.spec import RunSpec, parse_spec
-from anabranch.workers.data.trace import SUFFIX, read_diary
+from anabranch.workers.data.trace import SUFFIX, read_trace
 from anabranch.workers.member.updates.outgoing import EncodedDelta, work_of
 from anabranch.workers.member.versions.adoption import adoption_of
 from anabranch.workers.model.optimizer_copies import adopter_for
@@ -86,13 +87,16 @@ class _Replay:
     incarnation: int = 0
 
     def go(self) -> None:
-        frames = read_diary(self.path)
+        """Repeat the trace's entries in order, up to the first contribution that differs."""
+        frames = read_trace(self.path)
         _, about = next(frames)
+        release = about.get("release", UNNAMED_RELEASE)
+        if release != VERSION:
+            raise UsageError(needs_release(self.path, release))
         self.name = about["name"]
         spec = parse_spec(about["spec"])
         same = {"device": "cpu", "threads": about.get("threads")}  # the thread count affects rounding in sums
         self._prepare(spec, MemberOptions(task=about["task"], task_options=about["options"], **same))
-        self.store.carries_buffers = about.get("carries_buffers", False)
         own = self.task.batches(spec.seed, self.name)
         if isinstance(self.task, SharedTask):
             shared = self.task.dataset()
@@ -160,7 +164,7 @@ class _Replay:
         self.encoded.setdefault(index, {})[tokens] = encoded
         self._compare(index, base, tokens, encoded)
 
-    def _push(self, index: int, number: int, tokens: int, whole: int = 0) -> None:
+    def _push(self, index: int, number: int, tokens: int, whole: int) -> None:
         if whole:
             self.store.pushing(index)
         delta = self.store.delta(index)

@@ -18,7 +18,7 @@ from anabranch.frontends.task_runner.shutdown import Ending
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.spec import SYNTHETIC, RunSpec
-from anabranch.workers.data.trace import Diary, Noted
+from anabranch.workers.data.trace import Noted, TrainingTrace
 from anabranch.workers.member.client import read_run_record
 from anabranch.workers.member.metrics import exposed
 from anabranch.workers.member.registration import Identity, name_for
@@ -36,6 +36,7 @@ log = logging.getLogger("anabranch.worker")
 
 
 def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
+    """Train until the run stops or `ending` is set."""
     options = replace(options, name=name_for(url, options.name))
     Identity(options.name or "", options.label)  # a bad name is refused before anything is waited for
     if not 0 < options.duty <= 1:
@@ -66,7 +67,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     size = _dataset_size(task) if options.own_data else None
     task, batch = replicate(task, batch, options, spec.seed)
     optimizer = task.build_optimizer(model)
-    diary = _diary(spec, options, device)
+    trace = _trace(spec, options, device)
     schedule = Schedule(task, spec, options)
     session = Session(
         url,
@@ -80,7 +81,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         warm_start=options.warm_start,
         can_init=other is None,
         task=options.task or spec.task.name,
-        diary=diary,
+        diary=trace,
         serving=options.serving,
         measures=measures_of(task, model),
     )
@@ -92,17 +93,17 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         )
         if size is not None:
             s.log({DATASET_SIZE: size})
-        job = _global_batch(s, task, batch, options, diary)
+        job = _global_batch(s, task, batch, options, trace)
         if job:
             source = job.batches()
         else:
-            source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)
+            source = _source(s, task, s.data_seed, batch, trace, own=options.own_data)
         if uses_standard_library(spec, options):
-            source = _or_own_library(source, partial(_source, s, task, s.data_seed, batch, diary, own=True))
-        _train(s, task, model, optimizer, source, ending, diary, partial(schedule.current, s, job))
+            source = _or_own_library(source, partial(_source, s, task, s.data_seed, batch, trace, own=True))
+        _train(s, task, model, optimizer, source, ending, trace, partial(schedule.current, s, job))
         s.close(ending.reason or s.stopped or "done", drain_s=ending.left_s)
-    if diary is not None:
-        diary.close()
+    if trace is not None:
+        trace.close()
 
 
 def _batch(task: Task, model: torch.nn.Module, wish: str | None, *, offload_base: bool = False) -> int:
@@ -118,6 +119,7 @@ def _batch(task: Task, model: torch.nn.Module, wish: str | None, *, offload_base
 
 
 def _with_own_batches(spec: RunSpec, options: MemberOptions, task: Task, batch: int) -> tuple[Task, MemberOptions]:
+    """Rebuild a built-in task and its options with this batch size."""
     name = options.task or spec.task.name
     if name not in BUILT_IN:
         log.warning("--batch %s has no effect: with --own-data the task %s makes its own batches", batch, name)
@@ -140,7 +142,7 @@ def _dataset_size(task: Task) -> int | None:
 
 
 def _global_batch(
-    session: Session, task: Task, batch: int, options: MemberOptions, diary: Diary | None
+    session: Session, task: Task, batch: int, options: MemberOptions, trace: TrainingTrace | None
 ) -> TaskJob | None:
     """Share the task's batch with the other workers, if the run asks for that. `--batch` keeps a worker's own."""
     from anabranch.engines.job_worker.task_job import TaskJob
@@ -157,24 +159,24 @@ def _global_batch(
         log.info("the batch of %d is divided among the workers by their speed (job.global_batch)", task.batch)
     else:
         log.warning("--batch %s: this worker's steps stay that size, outside the run's global batch", options.batch)
-    if diary is None:
+    if trace is None:
         shards = task.dataset()
     else:
-        shards = Noted(task.dataset(), diary)
+        shards = Noted(task.dataset(), trace)
     return TaskJob(session, shards, task.batch, None if options.batch is None else batch)
 
 
 def _source(
-    session: Participation, task: Task, seed: int, batch: int, diary: Diary | None, *, own: bool
+    session: Participation, task: Task, seed: int, batch: int, trace: TrainingTrace | None, *, own: bool
 ) -> Iterator[Any]:
     """Iterate over assigned ranges of a shared dataset, or over the task's own batches."""
     from anabranch.workers.tasks.base import SharedTask
 
     if not own and isinstance(task, SharedTask):
         shards = task.dataset()
-        return session.batches(shards if diary is None else Noted(shards, diary), batch)
-    if diary is not None:
-        diary.note("seeded", seed)
+        return session.batches(shards if trace is None else Noted(shards, trace), batch)
+    if trace is not None:
+        trace.note("seeded", seed)
     return session.batches(task.batches(seed, session.name))
 
 
@@ -199,7 +201,7 @@ def _train(
     optimizer: torch.optim.Optimizer,
     batches: Iterator[Any],
     ending: Ending,
-    diary: Diary | None,
+    trace: TrainingTrace | None,
     learning_rate: Callable[[], float],
 ) -> None:
     from anabranch.frontends.task_runner.fit import Speedometer
@@ -208,8 +210,8 @@ def _train(
     model.train()
     while not ending() and (batch := next(batches, None)) is not None:
         rate = learning_rate() * session.warmup_factor
-        if diary is not None:
-            diary.note("step", rate)
+        if trace is not None:
+            trace.note("step", rate)
         loss = train_step(task, model, optimizer, batch, rate)
         session.step(tokens=batch.tokens, loss=loss)
         speed.step(batch.tokens)
@@ -218,6 +220,7 @@ def _train(
 def train_step(
     task: Task, model: torch.nn.Module, optimizer: torch.optim.Optimizer, batch: Any, rate: float
 ) -> torch.Tensor:
+    """Make one step of the inner optimizer at this learning rate, and return the loss."""
     from anabranch.workers.tasks.gradients import compute_gradients
 
     for group in optimizer.param_groups:
@@ -273,18 +276,22 @@ def _show_sample(task: Task, model: torch.nn.Module, options: MemberOptions, tok
             log.warning("%s: could not save the sample: %s", options.samples, error.strerror)
 
 
-def _diary(spec: RunSpec, options: MemberOptions, device: str) -> Diary | None:
+def _trace(spec: RunSpec, options: MemberOptions, device: str) -> TrainingTrace | None:
     import torch
 
-    if options.diary is None:
+    if options.trace is None:
         return None
     if options.warm_start:
         raise UsageError("--diary with --warm-start: a training trace omits the peer's optimizer state; choose one")
     about = {
-        "spec": spec.model_dump(mode="json"), "task": options.task, "options": options.task_options,
-        "device": device, "threads": torch.get_num_threads(), "torch": torch.__version__, "carries_buffers": True,
-    }  # fmt: skip
-    return Diary(options.diary, options.name or "", about)
+        "spec": spec.model_dump(mode="json"),
+        "task": options.task,
+        "options": options.task_options,
+        "device": device,
+        "threads": torch.get_num_threads(),
+        "torch": torch.__version__,
+    }
+    return TrainingTrace(options.trace, options.name or "", about)
 
 
 def build(spec: RunSpec, options: MemberOptions) -> tuple[Task, torch.nn.Module, str]:

@@ -46,6 +46,7 @@ class Schedule:
         return self.rate(session.settings, tokens)
 
     def rate(self, spec: RunSpec, tokens: int) -> float:
+        """Return the learning rate after `tokens` merged tokens, under the settings `spec`."""
         if (spec.task, spec.data) != (self._spec.task, self._spec.data):
             self._rate = self._build(spec)
             self._spec = spec

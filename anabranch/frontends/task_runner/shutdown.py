@@ -36,6 +36,7 @@ class Ending:
 
     @property
     def left_s(self) -> float:
+        """The time remaining for the shutdown."""
         if self.reason is not None:
             spent_s = time.monotonic() - self._asked_at
         else:

@@ -8,11 +8,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from numbers import Real
 from types import TracebackType
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import torch
 
-from anabranch._util.compat import Self
 from anabranch.engines.history import own_folder
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.selection import join_job
@@ -150,6 +149,7 @@ class CallbackBase:
     def leave_job(
         self, share: JobWorker, reason: str | None = None, exit_with: type[SystemExit] = SystemExit
     ) -> NoReturn:
+        """Leave an unfinished job with a last contribution, and end the script."""
         self._let_go()
         share.leave(reason, exit_with)
 

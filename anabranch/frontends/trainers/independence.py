@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from anabranch.identity.trials.independence import LossTrial
+from anabranch.trials.independence import LossTrial
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.common.patching import replace
 from anabranch.workers.model.token_count import label_counter
@@ -47,6 +47,7 @@ def trainer_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) 
 
 
 def lightning_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> LossTrial:
+    """Return how a Lightning module's loss can be tried, since none is known to be a mean in advance."""
     module = trainer.lightning_module
     obstacle = ""
     if not module.automatic_optimization:

@@ -15,7 +15,7 @@ import torch
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.optimizer.stride_evidence import StrideEvidence
 from anabranch.frontends.unchanged_loop.evidence.module_state import ModuleState
-from anabranch.identity.trials.saved_state import SavedState
+from anabranch.trials.saved_state import SavedState
 
 log = logging.getLogger("anabranch.worker")
 
@@ -29,6 +29,7 @@ def explain(reason: str) -> None:
 
 
 def is_plain_optimizer(optimizer: Any, is_of_library: Callable[[object], bool]) -> bool:
+    """Whether the optimizer comes from a known library, and has no step hooks of the script."""
     if not type(optimizer).__module__.startswith(("torch.", "transformers.", "bitsandbytes.")):
         return False
     hooks = [*optimizer._optimizer_step_pre_hooks.values(), *optimizer._optimizer_step_post_hooks.values()]
@@ -57,6 +58,7 @@ class StepChecks:
 
     @contextmanager
     def watching(self, without: Iterable[object] = ()) -> Iterator[None]:
+        """Note whatever the block changes in the model's state. The objects in `without` are ignored."""
         self._worker.discard_step_time()
         self._evidence.may_skip_steps = False
         saved = SavedState({"the model": self._model}, without)

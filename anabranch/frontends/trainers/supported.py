@@ -102,13 +102,22 @@ def check_library(name: str, version: str, trainer: Any) -> None:
     if missing:
         log.warning(
             "the Trainer of %s %s lacks %s, which Anabranch %s uses: install a release from %s, or compare the "
-            "result of a short job with the script run alone", name, version, ", ".join(missing), VERSION, span,
-        )  # fmt: skip
+            "result of a short job with the script run alone",
+            name,
+            version,
+            ", ".join(missing),
+            VERSION,
+            span,
+        )
     elif found[0] > library.newest[0]:
         log.warning(
             "%s %s is a newer major version than Anabranch %s was tested with (%s): compare the result of a short "
-            "job with the script run alone", name, version, VERSION, span,
-        )  # fmt: skip
+            "job with the script run alone",
+            name,
+            version,
+            VERSION,
+            span,
+        )
 
 
 def _missing_attributes(trainer: Any, library: Library) -> list[str]:

@@ -12,6 +12,7 @@ from anabranch.frontends.unchanged_loop.membership.speed import BatchTimes
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import launched
+from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.common.notes import show
 
 NO_GAIN = "Further machines cannot finish this job sooner"
@@ -51,10 +52,13 @@ class Advice:
         self._behind: tuple[float, int] | None = None  # since when this worker catches up, and its lag then
         self._level_since: float | None = None  # since when it keeps up without a share
 
-    def announce(self, name: str, loss: str) -> None:
+    def announce(self, name: str, loss: str, lockstep: JobRecipe | None) -> None:
+        """Say that the worker has joined, and whether the workers can split a batch."""
         limits = self._limits
         workers = limits.batch // limits.least
-        if workers > 1:
+        if lockstep is not None:
+            show(f"joined the run as {name}. The workers divide the {lockstep.accumulation:,} batches of each step")
+        elif workers > 1:
             show(
                 f"joined the run as {name}, with batches of {limits.batch:,} and a loss that is a {loss}. Up to "
                 f"{workers:,} workers can split a batch. They take whole batches in turn if that is faster"
@@ -63,6 +67,7 @@ class Advice:
             show(f"joined the run as {name}. The workers train the script's whole batches in turn")
 
     def after_training(self, status: LoopStatus, speed: BatchTimes) -> None:
+        """Say once if taking batches in turn gains less time than the user may expect."""
         self._behind = None
         self._level_since = None
         if status.turns is None:
@@ -112,6 +117,7 @@ class Advice:
             )
 
     def after_pause(self, waited_s: float) -> None:
+        """Say once if the waits for the merged model, `waited_s` in all, take much of the job's time."""
         share = waited_s / (time.monotonic() - self._began)
         if waited_s > MIN_WAITED_S and share > MAX_WAITING_SHARE:
             self._once(

@@ -68,6 +68,7 @@ class CatchUp:
         return bool(self.missed_pauses or self._doubt)
 
     def describe_gap(self) -> str:
+        """Explain why this worker's logs and best checkpoint may differ from the job's."""
         if self.missed_pauses:
             pauses = count_text(self.missed_pauses, "pause")
             return (
@@ -112,6 +113,7 @@ class CatchUp:
         self._are_files_true = False
 
     def note_level(self, position: int) -> None:
+        """Note that the script has caught up with the job, so that its files and pushes count again."""
         if self._behind_since is None:
             return
         if self.has_passed_pauses:

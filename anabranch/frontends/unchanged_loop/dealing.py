@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from anabranch.frontends.unchanged_loop.states import TrackedBatch
+
 CYCLES_PER_SHIFT = 7  # The cycle then moves by one batch, or one worker might get every third step's extra loss.
+UNDIVIDED_STEPS = 2  # In lockstep, the second step shows whether the script divides its gradients by its own count.
 
 
 class Turns(NamedTuple):
@@ -60,6 +63,7 @@ class Dealer:
         return self._last_step[1]
 
     def turn(self, turns: Turns, index: int) -> DealtBatch:
+        """Deal the batch with this index. Another worker's may be trained too, to reach the announced share."""
         length = len(turns.cycle)
         if turns.cycle[(index + index // (CYCLES_PER_SHIFT * length)) % length]:
             return DealtBatch(turns.share)
@@ -68,6 +72,41 @@ class Dealer:
             return DealtBatch(0.0)
         self.owed -= 1
         return DealtBatch(turns.share, is_further=True)
+
+
+class LockstepDealer:
+    """Decides for each batch whether this worker trains it, while the job `is_active` in lockstep.
+
+    A loader may draw a batch several steps before it is trained. All replicas then decide by the deal of the same
+    earlier step, so that each batch still has exactly one of them.
+
+    Attributes:
+        part: This worker's items of the last step that was dealt, or None if it only passes through that.
+    """
+
+    def __init__(self, batch: int, accumulation: int) -> None:
+        self.is_active = False
+        self.part: range | None = None
+        self._batch = batch
+        self._accumulation = accumulation
+
+    @property
+    def is_dividing(self) -> bool:
+        """Whether some of the batches belong to other workers."""
+        return self.is_active and len(self.part or ()) < self._batch * self._accumulation
+
+    def deal(self, batch: TrackedBatch, steps: int, place: int | None, *, may_repeat: bool) -> None:
+        """The `place` counts the batches since the script made so many `steps`. It is None if that is uncertain."""
+        may_repeat &= steps + (place or 0) // self._accumulation >= UNDIVIDED_STEPS
+        batch.is_common = place is None or not may_repeat
+        if place is None or not may_repeat:
+            is_own = self.part is not None or not may_repeat
+        else:
+            is_own = place % self._accumulation * self._batch in (self.part or ())
+        if is_own:
+            batch.take()
+        else:
+            batch.leave()
 
 
 def further_indices(indices: list[int], examples: int, turns: Turns) -> list[int]:

@@ -36,6 +36,7 @@ class Guards:
         self._stop_if_skipped()
 
     def stop_if_harmed(self, harm: Obstacle | None = None) -> None:
+        """Stop the script if this worker or another has found that earlier repetitions have misled it."""
         number = self._facts.known(_HARM_FACT) if harm is None else self._facts.agree(_HARM_FACT, harm.number)
         if number is not None:
             refuse(
@@ -81,6 +82,7 @@ class Guards:
         refuse(problem)
 
     def _check_kept_slices(self, status: LoopStatus) -> None:
+        """Stop a script that reuses its first batches, if this worker's copies or slices of them do not suffice."""
         source = self._batches.source
         if self._batches.reused < REUSED_STEPS or source is None:
             self._reused_with = None

@@ -22,6 +22,7 @@ from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, script_thread, watch_backward
 from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
+from anabranch.frontends.unchanged_loop.patches.kernels import bind_functions_late
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass, watch_loaders
 from anabranch.frontends.unchanged_loop.patches.operations import observe_operations, unobserved
 from anabranch.frontends.unchanged_loop.patches.optimizer_steps import watch_steps
@@ -48,6 +49,7 @@ _loops: list[_UnchangedLoop] = []
 
 
 def install() -> None:
+    """Begin to follow the script through torch. Later calls do nothing."""
     if not _loops:
         options = launched()
         _loops.append(_UnchangedLoop(options.loss if options else ""))
@@ -82,6 +84,7 @@ class _UnchangedLoop:
         self._follows_lead = False  # The script has ended its last job with other weights than the lead worker.
 
     def attach(self) -> None:
+        bind_functions_late()
         watch_loaders(self, self._stack)
         watch_backward(self, self._stack)
         watch_steps(self, self._stack)
@@ -104,6 +107,7 @@ class _UnchangedLoop:
         return self._has_other_front_end or (not self._has_joined and trainers.is_this_process_listed())
 
     def hand_over(self) -> None:
+        """Finish any job of the loop, because another front end takes over the script."""
         if self._current() is not None:
             with self._handling():
                 self._finish_job()
@@ -297,6 +301,7 @@ class _UnchangedLoop:
     # --- jobs ---------------------------------------------------------------------------------------------
 
     def _begin_job(self, optimizer: torch.optim.Optimizer) -> None:
+        """Join the run with the model that this optimizer trains, and build the job's `LoopWorker`."""
         from anabranch.frontends.unchanged_loop.membership.admission import admit
         from anabranch.frontends.unchanged_loop.parts import LoopSetup
         from anabranch.frontends.unchanged_loop.worker import LoopWorker
@@ -329,7 +334,10 @@ class _UnchangedLoop:
         pace = ScriptPace(position=batches.position, accumulation=max(1, accumulation))
         if is_first_job:
             self._catch_up.note_arrival()
-        admitted = admit(trained, source, batch_size, loss, pace, follows_lead=self._follows_lead)
+        follows_loader = batches.takes_one_at_a_time
+        admitted = admit(
+            trained, source, batch_size, loss, pace, follows_loader=follows_loader, follows_lead=self._follows_lead
+        )
         loop = LoopSetup(
             trained,
             batches,
@@ -368,6 +376,7 @@ class _UnchangedLoop:
             self._catch_up.settle_files(restores=not starts_again())
 
     def _end_last_job(self) -> None:
+        """Finish the open job when the script ends, or abandon it after an error or a signal."""
         worker = self._worker
         if worker is None:
             return

@@ -7,8 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from anabranch._util.system import clocks
-from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.errors import DatasetMismatch
 from anabranch.frontends.unchanged_loop.dealing import Turns, turns_of
 from anabranch.queue.protocol.messages import (
     ANY_DATASET,
@@ -23,12 +22,6 @@ from anabranch.workers.member.client import Client
 from anabranch.workers.member.steps.data_ranges import DataFeed, JobRequest
 from anabranch.workers.session.controls import Controls
 
-SCHEMA = 11  # the first message schema with unchanged loops
-SCHEMA_WITH_TURNS = 12
-SCHEMA_WITH_ENDS = 14
-SCHEMA_WITH_TIMES = 14
-SCHEMA_WITH_SAFEGUARDS = 15
-SCHEMA_WITH_LENGTH = 16
 POLL_S = 0.005
 LONG_OUTAGE_S = 15.0  # A shorter silence may be that of a full link.
 
@@ -66,6 +59,7 @@ class LoopStatus(NamedTuple):
 
 
 def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
+    """Extract from the host's announcement what concerns the worker with this incarnation."""
     position = int(job.done / job.recipe.batch)
     positions = job.positions
     if positions is None:
@@ -117,7 +111,7 @@ class RunLink:
 
     def clock(self) -> float:
         """Return a time without the waits through long outages, which say nothing about the job's pace."""
-        return clocks.monotonic() - self._outage_s
+        return time.monotonic() - self._outage_s
 
     @property
     def _client(self) -> Client:
@@ -127,6 +121,11 @@ class RunLink:
     def is_host_lost(self) -> bool:
         """Whether the worker must move to another host (`moving.py`)."""
         return self._client.is_host_lost
+
+    @property
+    def is_lockstep(self) -> bool:
+        job = self._client.job
+        return job is not None and job.recipe.lockstep
 
     @property
     def is_drained(self) -> bool:
@@ -171,33 +170,6 @@ class RunLink:
         return self._client.job
 
     @property
-    def can_take_turns(self) -> bool:
-        """The host of an earlier release only slices batches."""
-        return self.schema >= SCHEMA_WITH_TURNS
-
-    @property
-    def reports_ends(self) -> bool:
-        """Whether every worker says when its script has ended, which those of an earlier release do not."""
-        return self.schema >= SCHEMA_WITH_ENDS
-
-    @property
-    def reports_times(self) -> bool:
-        return self.schema >= SCHEMA_WITH_TIMES
-
-    @property
-    def reports_safeguards(self) -> bool:
-        return self.schema >= SCHEMA_WITH_SAFEGUARDS
-
-    @property
-    def reports_length(self) -> bool:
-        return self.schema >= SCHEMA_WITH_LENGTH
-
-    @property
-    def schema(self) -> int:
-        incarnation = self._client.current
-        return 0 if incarnation is None else incarnation.record.schema
-
-    @property
     def incarnation(self) -> int:
         return self._client.incarnation
 
@@ -239,11 +211,6 @@ class RunLink:
         background = self._controls.background
         incarnation = client.current
         assert incarnation is not None
-        if incarnation.record.schema < SCHEMA:
-            raise UsageError(
-                f"the run uses message schema {incarnation.record.schema}, which cannot divide an unchanged loop: "
-                "restart its host with this release while no worker is live"
-            )
         client.vitals.capacity = capacity
         wake = partial(client.range_requests.wake_through, background.call_soon)
         seed = incarnation.record.spec.seed
@@ -256,7 +223,7 @@ class RunLink:
 
         self.wait(lambda: is_answered() or feed.refusal is not None)
         if feed.refusal is not None:
-            raise DatasetMismatch(feed.refusal.text_without_placeholders)
+            raise DatasetMismatch(feed.refusal.text)
 
     def report(self, capacity: Capacity) -> None:
         self._client.vitals.capacity = capacity
@@ -280,7 +247,7 @@ class RunLink:
         """Wait, and if it `adopts`, exchange updates meanwhile. Returns False if the worker must stop or move."""
         controls = self._controls
         was_idle = self._client.vitals.idle
-        answered_at = clocks.monotonic()
+        answered_at = time.monotonic()
         try:
             while not is_over():
                 if not self.has_outage:
@@ -295,7 +262,7 @@ class RunLink:
         return True
 
     def _end_silence(self, since: float) -> float:
-        now = clocks.monotonic()
+        now = time.monotonic()
         if now - since > LONG_OUTAGE_S:
             self._outage_s += now - since
         return now

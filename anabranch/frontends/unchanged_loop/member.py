@@ -62,6 +62,7 @@ class LoopMember:
         self._link = admitted.link
         self._parts = parts
         self._evidence = parts.evidence
+        self._lockstep = parts.lockstep
         self._batches = loop.batches
         self._catch_up = loop.catch_up
         self._catch_up.begin_job()
@@ -79,10 +80,10 @@ class LoopMember:
         self.ending = ending.JobEnding(
             admitted, self._catch_up, self._pauses, self._course, self._follow_host_at_end, self._parts.stack
         )
-        self._host_move = HostMove(admitted, self._parts.stack)
+        self._host_move = HostMove(admitted, self._lockstep.leave_host, self._parts.stack)
         self._brief_partner = BriefPartner(admitted.link, admitted.limits) if brief_run.current() else None
         self._advice = Advice(admitted.limits)
-        self._advice.announce(admitted.session.name, loop.loss)
+        self._advice.announce(admitted.session.name, loop.loss, admitted.lockstep)
         warn_of_a_shared_folder(self._parts.stack)
         note_lead(is_lead=False)
         if own_folder():
@@ -95,6 +96,7 @@ class LoopMember:
             admitted.controls,
             admitted.link,
             self._account,
+            self._lockstep,
             self._follow_host,
             lambda: self.ending.leave_as_asked(),
             swaps_weights=swaps_weights,
@@ -105,6 +107,7 @@ class LoopMember:
         self._past = JobPast(
             admitted, copies, self._pauses, loop.catch_up, self._course, self._follow_host, self._parts.stack
         )
+        self._lockstep.before_loading = self._past.retracing.show_present
         self._arrivals = Arrivals(admitted.link, loop.catch_up.expected_workers)
         self._trigger_filter = TriggerFilter()
         self.evaluation = EvaluationPass()
@@ -132,6 +135,13 @@ class LoopMember:
             self._exchange_updates()
             self._keep_pace()
             self._pacing.begin_step()
+        self.await_deal()
+
+    def await_deal(self) -> None:
+        """In lockstep, wait for the deal of the current step, unless that has come. The weights may change."""
+        if self._lockstep.is_active and not self.must_restart and self._lockstep.await_deal():
+            self._follow_host()
+            self._pacing.begin_step()
 
     def after_backward(self, batch: TrackedBatch) -> None:
         self._pacing.timing.end_pass(is_own=batch.is_own)
@@ -152,6 +162,8 @@ class LoopMember:
 
     def step_event(self, *, has_gradients: bool) -> LoopEvent:
         status = self._link.status
+        if self._lockstep.is_active:
+            return LoopEvent.TRAIN if self._lockstep.makes_step else LoopEvent.SUPPRESS
         if self._rehearsal.has_own_copy:
             return LoopEvent.REHEARSE
         if not has_gradients or not self._link.has_weights:
@@ -172,7 +184,7 @@ class LoopMember:
         if self.must_restart:
             return
         position = self._batches.position
-        self._pacing.end_step(batches, position - self._position, has_trained=has_trained)
+        self._pacing.end_step(batches, position - self._position, self._lockstep.exchanged_s, has_trained=has_trained)
         self._length.observe(position, self._parts.optimizers.rates())
         if self._brief_partner is not None:
             self._brief_partner.after_step(
@@ -184,7 +196,9 @@ class LoopMember:
         self._saves.after_step(position, batches)
         self._position = position
         with self._admitted.controls.holding_weights() if holds_weights else nullcontext():
-            if has_trained:
+            if self._lockstep.is_active:
+                self._end_step_in_lockstep(has_trained=has_trained)
+            elif has_trained:
                 self._count_step([batch for batch in batches if batch.is_own])
             else:
                 self._pass_step()
@@ -196,6 +210,15 @@ class LoopMember:
 
     def begin_step(self) -> None:
         self._pacing.begin_step()
+
+    def _end_step_in_lockstep(self, *, has_trained: bool) -> None:
+        self._lockstep.end_step()
+        self._link.set_idle(is_idle=False)
+        if has_trained:
+            self._catch_up.rejoin()
+            self._admitted.controls.weight_checks.after_step()
+        else:
+            self._admitted.controls.weight_checks.after_adoption()
 
     def _count_step(self, trained: list[TrackedBatch]) -> None:
         self._catch_up.rejoin()
@@ -229,6 +252,8 @@ class LoopMember:
         self._host_move.weights.update(self._batches.position)
 
     def _exchange_findings(self) -> None:
+        if self._lockstep.is_active and self._lockstep.has_diverged:
+            self._evidence.refuse(Obstacle.DIVERGENCE)
         whole_step_reason = self._parts.optimizers.whole_step_reason
         self._parts.slices.exchange(whole_step_reason)
         self._evidence.exchange(self._admitted.facts, can_slice=self._parts.slices.is_allowed)
@@ -236,9 +261,18 @@ class LoopMember:
         self._parts.accounts.exchange(self._admitted.facts, whole_step_reason if divides_steps else "")
         if problem := self._parts.turns.make_up_for_skipped():
             self._leave(problem)
+        if self._lockstep.is_active and (obstacle := self._obstacle_to_lockstep()):
+            self._lockstep.demand_local_steps(obstacle)
         self._course.after_step()
         self.ending.start_again_if_asked()
         self._parts.guards.stop_if_harmed()
+
+    def _obstacle_to_lockstep(self) -> str:
+        if self._evidence.obstacle is not None:
+            return self._evidence.obstacle.value
+        if self._parts.optimizers.edits.has_own_factor:
+            return "changes its gradients itself, perhaps by a count of its tokens"
+        return self._parts.turns.lockstep_obstacle
 
     def _keep_pace(self) -> None:
         """Report the position, wait for slower workers, and act on the job's status. The weights may change."""
@@ -267,18 +301,21 @@ class LoopMember:
         expects_pause = self._sync_predictor.expects_pause(position) and not self._course.has_skipped_batches
         if expects_pause and not (self.ending.signal_name or self._past.retracing.is_active):
             # The script may still update its moving average before it pauses, and then evaluates and saves that.
-            self._await_spares(position)
+            if not self._lockstep.is_active:
+                self._await_spares(position)
             self._pauses.begin(position, exact=False)
             self._pauses.end()
 
     def _await_others(self, position: int) -> None:
+        if self._lockstep.is_active:
+            return
         with self._rehearsal.keeping_copy():
             self._pacing.await_others(
                 position, self._course.awaits_our_end, rehearses=self._evidence.obstacle is not None
             )
 
     def _await_spares(self, position: int) -> None:
-        self._arrivals.wait(position)
+        self._arrivals.wait(position, self._lockstep.give_snapshot)
         if self._evidence.obstacle is not None:
             self._arrivals.await_rehearsals(position, self._pacing.speed.batch_s)
 
@@ -297,6 +334,7 @@ class LoopMember:
     # --- pauses ---------------------------------------------------------------------------------------------
 
     def pause_if_due(self, trigger: SyncTrigger) -> None:
+        """Pause for the merged weights, if this action of the script begins an evaluation or a save."""
         if self._trigger_filter.counts(trigger, self.steps) and not self.ending.signal_name:
             if not self._pauses.is_paused:
                 self._batches.count_skipped_rest()
@@ -381,6 +419,7 @@ class LoopMember:
     # --- the end --------------------------------------------------------------------------------------------
 
     def finish(self, *, continues: bool) -> None:
+        """End this worker's training with a last pause. If the script `continues`, it needs the exact weights."""
         brief_run.halt(has_ended=True)
         self._parts.guards.check_skipped_slices(is_last_chance=True)
         self._batches.count_skipped_rest()
@@ -407,6 +446,7 @@ class LoopMember:
         )
 
     def _move_to(self, position: int) -> None:
+        self._lockstep.give_snapshot()  # A server that has restarted may have lost the last one.
         if position != self._batches.position:
             self._batches.position = position
             self._report()
@@ -423,6 +463,7 @@ class LoopMember:
         self.ending.abandon(reason, self._parts.turns.batch, is_repeating=self._parts.repeater.repeated_calls > 0)
 
     def _leave(self, reason: str) -> NoReturn:
+        self._lockstep.hand_over()
         self.ending.leave(reason, contribute=self._may_contribute)
 
     @property

@@ -14,6 +14,7 @@ from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obst
 from anabranch.frontends.unchanged_loop.evidence.optimizer_checks import OptimizerChecks
 from anabranch.frontends.unchanged_loop.guards import Guards
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
+from anabranch.frontends.unchanged_loop.membership.lockstep import LoopLockstep
 from anabranch.frontends.unchanged_loop.patches.memory_errors import MemoryErrors
 from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.repetition.repeater import Repeater
@@ -88,6 +89,7 @@ class LoopParts:
         self.gradient_hooks = GradientHooks(self.evidence, optimized)
         self.accounts = StepAccounts(optimized, self.evidence)
         self.passes = BackwardPasses(optimizers, self.optimizers, self.examination, loop.loss)
+        self.lockstep = LoopLockstep(admitted, loop.batches, self.optimizers, self.passes, self.stack)
 
     def _prepare_turns(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
         trained = set(map(id, loop.trained.parts))
@@ -105,6 +107,7 @@ class LoopParts:
             statistics,
             self.accounts,
             SkippedTurns(admitted.link, admitted.facts, loop.batches, MemoryErrors(self.stack)),
+            self.lockstep.dealer,
             accumulated_passes=loop.accumulated_passes,
         )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 
 class BatchState(Enum):
@@ -77,10 +77,8 @@ TRANSITIONS: dict[tuple[Enum, LoopEvent], Enum] = {
     (Shortcuts.ALLOWED, LoopEvent.FIND_OBSTACLE): Shortcuts.REFUSED,
 }
 
-AnyState = TypeVar("AnyState", BatchState, StepState, Shortcuts)
 
-
-def after(state: AnyState, event: LoopEvent) -> AnyState:
+def after[AnyState: (BatchState, StepState, Shortcuts)](state: AnyState, event: LoopEvent) -> AnyState:
     assert (state, event) in TRANSITIONS, f"{event} cannot happen in {state}"
     return cast(AnyState, TRANSITIONS[state, event])
 
@@ -103,6 +101,7 @@ class TrackedBatch:
         share: The share of all batches that this worker was training when this one was dealt.
         indices: Those of its examples, from their draw until the script gets them.
         step: The number of the step with which it was dealt, if the workers take whole steps in turn.
+        is_common: In lockstep, whether all replicas train it, so that it counts only on the first.
     """
 
     whole: int
@@ -112,6 +111,7 @@ class TrackedBatch:
     share: float = 1.0
     indices: Any = field(default=None, compare=False)
     step: int | None = None
+    is_common: bool = True
 
     @property
     def is_own(self) -> bool:

@@ -51,6 +51,7 @@ class LoopWorker:
         self.mode = parts.mode
         self.optimizers = parts.optimizers
         self._turns = parts.turns
+        self._lockstep = parts.lockstep
         self._link = admitted.link
         self._batches = loop.batches
         self._has_several_steps_per_batch = len(loop.trained.optimizers) > 1
@@ -70,11 +71,12 @@ class LoopWorker:
             return indices
         source.try_dataset()
         status = self._link.status
-        if not status.part or status.turns is not None or source.is_stateful:
+        if not status.part or status.turns is not None or source.is_stateful or self._lockstep.is_active:
             return self._turns.choose(source, indices, batch)
         return self.parts.slices.choose(source, indices, batch, status)
 
     def before_batch(self, source: LoaderPass) -> None:
+        """Prepare for a loader's next batch. One that is not for training may begin an evaluation."""
         self.optimizers.end_failed_step()
         is_for_training = self._batches.is_for_training(source)
         if not is_for_training and source in self._batches.further_sources and self.mode.may_train_now():
@@ -94,6 +96,7 @@ class LoopWorker:
         self.parts.draws.use_own()
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
+        """Return what the script gets for a batch."""
         self._link.set_loading(is_loading=False)
         if self._batches.is_for_training(source):
             self._batches.further_sources.note_training_batch()
@@ -111,6 +114,8 @@ class LoopWorker:
         self.after_batch(source)
         if self._batches.is_for_training(source) and not source.unused:
             self.parts.draws.use_common()
+            if self._lockstep.is_active:
+                self._lockstep.end_epoch()
             self.mode.is_after_pass = not self.member.has_paused
 
     def begin_pass(self, source: LoaderPass) -> None:
@@ -132,9 +137,10 @@ class LoopWorker:
     def before_backward(self, backward: BackwardPass, loaded: list[TrackedBatch]) -> float:
         """Return the factor on the loss. `loaded` has the batches that it uses first."""
         if not self.parts.repeater.repeated_calls and self.mode.is_evaluation(loaded):
-            return 1.0
+            return self._lockstep.weigh_common_pass() if self._lockstep.is_active else 1.0
         self.mode.note_training()
         self.parts.draws.use_own()
+        self.member.await_deal()
         is_first = not self._turns.has_used_batch
         begins_step = not self._turns.step_batches
         batch = self._turns.before_backward(backward, loaded)
@@ -145,6 +151,8 @@ class LoopWorker:
         factor = self.parts.passes.begin(backward, batch, is_first=is_first, begins_step=begins_step)
         if batch.is_own and self._link.status.turns is not None and self._turns.divides_steps:
             self.parts.accounts.before_backward(is_first=is_first)
+        if self._lockstep.is_active:
+            factor *= self._lockstep.before_backward(backward, batch, is_first=is_first)
         self.member.act_on_harm()
         return factor
 
@@ -163,6 +171,8 @@ class LoopWorker:
         self.parts.passes.end(backward, batch, may_be_repeated=may_be_repeated, has_stepped=has_stepped)
         self._turns.after_backward()
         self.member.after_backward(batch)
+        if self._lockstep.is_active:
+            self._lockstep.after_backward(backward)
         if has_stepped:
             self.ending.interruptions.watch()
             self._end_complete_step()
@@ -174,6 +184,10 @@ class LoopWorker:
         self.mode.note_training()
         if self.optimizers.has_stepped(optimizer):
             self._end_step(is_between_batches=False)
+        if self._lockstep.is_active and self._lockstep.has_only_common_passes:
+            self.member.await_deal()
+        if self._lockstep.is_active:
+            self._lockstep.before_optimizer()
         self.member.before_step(optimizer)
         if self.member.must_restart:
             return
@@ -184,6 +198,8 @@ class LoopWorker:
             batches = self.parts.passes.slower_optimizers.batches_of(optimizer, batches)
         self.parts.optimizer_checks.before_step(optimizer)
         trained = next((batch for batch in reversed(batches) if batch.is_own), None)
+        if self._lockstep.is_active:  # The gradients are those of the whole step.
+            trained = TrackedBatch(batches[-1].whole, batches[-1].whole)
         event = self.member.step_event(has_gradients=trained is not None)
         if event is not LoopEvent.SUPPRESS:
             self.parts.passes.stand_ins.remove()
@@ -210,6 +226,8 @@ class LoopWorker:
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizers.strides.after_step(optimizer)
         self.parts.optimizer_checks.after_step(optimizer)
+        if self._lockstep.is_active:
+            self._lockstep.after_optimizer()
         if not self.parts.gradient_hooks.are_running:  # The rest of that pass needs the weights as they are.
             self._end_complete_step()
 
@@ -222,6 +240,7 @@ class LoopWorker:
             self._end_step(is_between_batches=self._batches.has_loader)
 
     def _end_step(self, *, is_between_batches: bool = True, holds_graph: bool = False) -> None:
+        """Close a step in all parts, let the member synchronize, and begin the next step."""
         has_new_batch = bool(self._batches.end_step()) or not self._batches.has_loader
         self._has_several_steps_per_batch |= not has_new_batch
         batches = self._turns.end_step()
@@ -253,7 +272,7 @@ class LoopWorker:
 
     def on_trigger(self, trigger: SyncTrigger) -> None:
         """Pause if the script is about to evaluate or save. Any thread may call this, but only one can pause."""
-        if trigger is SyncTrigger.NO_GRAD and not self.mode.is_after_pass:
+        if self._lockstep.is_serving or (trigger is SyncTrigger.NO_GRAD and not self.mode.is_after_pass):
             return
         if not self.is_open or threading.current_thread() is not self.thread or is_in_backward():
             return
@@ -273,6 +292,8 @@ class LoopWorker:
         self.mode.note_train_call()
 
     def before_save(self, file: Any) -> None:
+        if self._lockstep.is_serving:
+            return
         self.on_trigger(SyncTrigger.SAVE)
         self.parts.repeater.before_save()
         self.member.before_save(file)

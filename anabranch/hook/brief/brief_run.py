@@ -28,6 +28,7 @@ class BriefRun:
         return {VARIABLE: json.dumps(asdict(self))}
 
     def notes(self) -> dict[str, Any]:
+        """Return the latest value of everything that the script has given to `note`."""
         file = Path(self.folder, "notes")
         *lines, _unfinished = (file.read_bytes() if file.exists() else b"").split(b"\n")
         return {name: value for line in lines for name, value in json.loads(line).items()}

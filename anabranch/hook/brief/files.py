@@ -79,6 +79,7 @@ class DivertingWrappers(PrivateWrappers):
         return "" if self._is_writable(path) else path
 
     def _redirected(self, file: Any, use: str, *, follows_link: bool = True) -> Any:
+        """Return the path that this use of a file must get, which is `file` itself unless it is diverted."""
         path = self._meant(file)
         if not path:
             return file

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-OLDEST_PYTHON = (3, 10)  # as in `anabranch._version`, which an older Python may be unable to import
+OLDEST_PYTHON = (3, 14)  # as in `anabranch._version`, which an older Python may be unable to import
 VARIABLE = "ANABRANCH_LAUNCH"
 IN_TRAINING = "ANABRANCH_IN_TRAINING"  # is set for the processes that a training starts
 BRIEF_RUN = "ANABRANCH_BRIEF_RUN"  # as in `brief/brief_run.py`, which only `launch --estimate` should import
@@ -100,6 +100,7 @@ class _Open:
 
     def __init__(self, original: Any, files: FilesSeen) -> None:
         functools.update_wrapper(self, original)
+        self.__module__ = "io"  # The original names `_io`, where pickle would find that instead of this.
         self._original = original
         self._files = files
 
@@ -130,6 +131,8 @@ def _claim_seed(launch: dict[str, Any]) -> str:
     ranks, and further starts of the same program within this launch."""
     if not launch.get("draw") or launch.get("own_data") or IN_TRAINING in os.environ:
         return ""
+    if "from multiprocessing.resource_tracker import" in " ".join(getattr(sys, "orig_argv", ())):
+        return ""  # It starts together with the script's first child, and would race it for a number.
     program = _program()
     if "LOCAL_RANK" in os.environ:
         rank = os.environ.get("RANK", os.environ["LOCAL_RANK"])
@@ -192,6 +195,19 @@ class _NotedSeed:
         return "seed"
 
 
+def _count_fork() -> None:
+    global _forks
+    _forks += 1
+
+
+def _diverge_in_fork() -> None:
+    """Give a fork other seeds than its siblings for the libraries that it has yet to import, as it has alone."""
+    global _common_seed
+    if _common_seed:
+        _common_seed = "" if IN_TRAINING in os.environ else f"{_common_seed} fork {_forks}"
+
+
+_forks = 0  # that this process has made
 _common_seed = ""
 _first_seeds: dict[str, int] = {}  # by module
 
@@ -371,6 +387,8 @@ if __name__ == "sitecustomize":
     _keep_torchrun_standalone()
     _launch = json.loads(os.environ.get(VARIABLE) or "{}")
     _common_seed = _claim_seed(_launch)
+    if sys.platform != "win32":
+        os.register_at_fork(before=_count_fork, after_in_child=_diverge_in_fork)
     vars(sys)["anabranch_first_seeds"] = _first_seeds
     for _name in ("random", *GENERATORS):
         if sys.modules.get(_name) is not None:

@@ -50,6 +50,7 @@ def watch(hub: ModuleType) -> None:
 
 
 def _change(hub: ModuleType, method: Callable[..., Any], api: Any, /, *args: Any, **named: Any) -> Any:
+    """Run a method that changes a repository, or return a stand-in result if this worker must not push."""
     reason = _reason_to_skip()
     if method.__name__ in _COMMITS:
         marks.set_own(marks.SKIPPED_PUSH, is_set=bool(reason))

@@ -88,6 +88,7 @@ class MlflowRun(TrackerRun):
 
 
 def watch(module: ModuleType) -> None:
+    """Wrap the methods of MLflow's tracking client, once its module is imported."""
     client = module.TrackingServiceClient
     wrappers: dict[str, Callable[..., Any]] = {
         "create_experiment": _create_experiment,
@@ -157,6 +158,7 @@ def _create_experiment(create: Any, client: Any, name: str, *args: Any, **named:
 def _create_run(
     create: Any, client: Any, experiment_id: str, start_time: Any = None, tags: Any = None, *args: Any, **named: Any
 ) -> Any:
+    """Create a run, or return the one that another worker has created at the same place in the program."""
     if tags and _PARENT_TAG in tags:
         tags = {**tags, _PARENT_TAG: _job_id(tags[_PARENT_TAG])}
     place = _place_in_program(script_runs.count("MLflow"))

@@ -103,6 +103,7 @@ class TrackerRun(ABC):
         """Continue the job's run, and add the metrics that it lacks."""
 
     def join(self, job: TrackedJob, key: str) -> None:
+        """Agree with the job's other workers on one run, and log to it only if this worker is the lead."""
         self._job = job
         self._key = key
         if not self.job_id:
@@ -204,6 +205,7 @@ class ScriptRuns:
         return self._counts[tracker]
 
     def add(self, run: TrackerRun) -> None:
+        """Number a run that the script has opened, and share it at once if a job is in progress."""
         self._counts[run.tracker] += 1
         key = f"run {self._counts[run.tracker]} in {run.tracker}"
         self._runs[key] = run
@@ -212,6 +214,7 @@ class ScriptRuns:
 
     @contextmanager
     def shared_in(self, job: TrackedJob) -> Iterator[None]:
+        """Share the script's open runs, and any that it opens, with the job's other workers during the block."""
         self._runs = {key: run for key, run in self._runs.items() if not run.has_ended}
         self.has_had_job = True
         self._job = job

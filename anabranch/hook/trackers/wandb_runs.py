@@ -29,6 +29,8 @@ _runs: list[WandbRun] = []
 
 
 class _WandbLogRow(NamedTuple):
+    """The arguments of one call of `log`, kept in case this worker becomes the lead and must send them."""
+
     values: dict[str, Any]
     step: int
     commits: bool
@@ -108,7 +110,7 @@ class WandbRun(TrackerRun):
         self.opened = self._init(
             entity=run.entity, project=run.project, id=self.job_id, resume="must", reinit="create_new"
         )
-        self._first_step = self.opened.starting_step
+        self._first_step = self.opened.step
         for declare in self._declarations.values():
             declare()
         for row in list(self._rows):
@@ -127,6 +129,8 @@ class WandbRun(TrackerRun):
                     Path(entry.local_path).unlink(missing_ok=True)
 
     def serve(self, name: str, method: Any, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Handle the script's call of a run's method. It is held back unless this worker is writing."""
+
         def call() -> Any:
             return method(self.opened, *args, **named)
 
@@ -158,6 +162,7 @@ class WandbRun(TrackerRun):
         return False
 
     def _hold(self, name: str, call: Callable[[], object], arguments: list[Any]) -> Any:
+        """Keep a call that may have to be made later, and return what the script gets in place of its result."""
         if name == "_summary_get_current_summary_callback":
             return self._summary
         if name == "use_artifact":
@@ -190,6 +195,7 @@ def _scalars(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def watch(wandb: ModuleType) -> None:
+    """Wrap `wandb.init` and the methods of its runs, once the package is imported."""
     if not hasattr(wandb, "sdk"):  # The project has a module of this name.
         return
     run_class = wandb.sdk.wandb_run.Run
@@ -206,6 +212,7 @@ def _find(original: Any) -> WandbRun | None:
 
 
 def _init(wandb: Any, init: Any, *args: Any, **named: Any) -> Any:
+    """Open a run as `wandb.init` does, and prepare an online one for being shared."""
     current = _find(wandb.run)
     if current is not None and current.opened is not current.original:  # W&B takes that run for finished.
         if named.get("reinit") in (True, "finish_previous"):

@@ -17,9 +17,10 @@ log = logging.getLogger("anabranch")
 
 
 def run_in(directory: Path) -> str | None:
+    """Return the name of the run in this directory, if any."""
     try:
         return RunUrl.parse((directory / "url").read_text(encoding="utf-8")).run
-    except (OSError, UnicodeDecodeError, UrlError):
+    except OSError, UnicodeDecodeError, UrlError:
         return None
 
 
@@ -48,9 +49,11 @@ async def unless_begun(url: RunUrl, settings: RunSpec) -> RunSpec | None:
 
 
 def warn_ignored(run: str) -> None:
+    """Warn that an existing run ignores settings in environment variables."""
     names = [name for name, _, _ in from_environment()]
     if names:
         log.warning(
             "%s: ignored, because run %r exists and keeps its settings; change mutable ones with `anabranch set`",
-            ", ".join(names), run,
-        )  # fmt: skip
+            ", ".join(names),
+            run,
+        )

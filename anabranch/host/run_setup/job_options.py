@@ -31,10 +31,14 @@ EPOCHS = 3  # as in the transformers Trainer
 LORA_RATE = 2e-4  # the usual rate for adapters; the task's default is for full fine-tuning
 
 _KEYS = {
-    "model": "task.options.model", "data": "task.options.data", "lora": "task.options.lora_r",
-    "epochs": "data.epochs", "learning_rate": "task.options.learning_rate",
-    "patience": "evaluation.patience", "prompt": "evaluation.prompt",
-}  # fmt: skip
+    "model": "task.options.model",
+    "data": "task.options.data",
+    "lora": "task.options.lora_r",
+    "epochs": "data.epochs",
+    "learning_rate": "task.options.learning_rate",
+    "patience": "evaluation.patience",
+    "prompt": "evaluation.prompt",
+}
 
 
 @dataclass(frozen=True)
@@ -132,7 +136,7 @@ def _has_records(data: str) -> bool:
 def changes(directory: Path, typed: RunSpec) -> dict[str, Any]:
     """Return the `typed` job settings that differ from the last start, so that repeating it does not undo a `set`."""
     before = Remembered(directory).job()
-    keys = SCHEDULE if before is None else JOB  # Earlier releases kept no record, but could not change a schedule.
+    keys = SCHEDULE if before is None else JOB  # Without a record, the others may have been `set` since.
     return {key: value for key, value in typed.explicit().items() if key in keys and (before or {}).get(key) != value}
 
 

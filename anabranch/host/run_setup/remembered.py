@@ -1,7 +1,6 @@
 """The record of a run directory's options, which every command reads through `Remembered`.
 
-Each option is a text file that is named after its flag. The names are those of earlier releases, so that their
-directories open and they can open ours.
+Each option is a text file that is named after its flag. The names are stored, so they must not change.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import logging
 import math
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch._util.values import folder
 from anabranch.checkpoints import lookup
@@ -23,7 +22,6 @@ from anabranch.queue.server.embedded import free_port
 
 log = logging.getLogger("anabranch.run")
 
-N = TypeVar("N", int, float)
 
 _JOB = "job.json"  # the `JOB` settings that `up` was last given
 _AT_THE_TOP = frozenset({"host", "tls", "write-budget-gb", "pinned", _JOB})
@@ -49,11 +47,17 @@ class Remembered:
             return explicit
         try:
             text = self._file(flag).read_text("utf-8-sig", "replace").strip()
-        except (FileNotFoundError, NotADirectoryError):
-            return default
+        except FileNotFoundError, NotADirectoryError:
+            return self._migrate(flag, default)
         if "\0" in text:
             raise UsageError(f"{self._file(flag)} is not UTF-8 text: correct or delete it")
         return text
+
+    def _migrate(self, flag: str, default: str) -> str:
+        """Return the text of an option that has no file. A run that is older than the option keeps its behavior."""
+        if flag == "write-budget-gb" and has_begun(self._directory):
+            return "0"
+        return default
 
     def several(self, flag: str, explicit: list[str] | None) -> list[str]:
         """Return the values of a repeatable option. Given values replace all remembered ones."""
@@ -63,7 +67,7 @@ class Remembered:
             values = explicit
         return [value.strip() for value in values if value.strip() not in ("", _NONE)]
 
-    def number(self, flag: str, explicit: N | None, default: N) -> N:
+    def number[N: (int, float)](self, flag: str, explicit: N | None, default: N) -> N:
         """Return a numeric option. Raises `UsageError` unless it is finite and at least 0."""
         value = self.text(flag, None if explicit is None else str(explicit), str(default))
         with suppress(ValueError):
@@ -86,13 +90,14 @@ class Remembered:
         return host
 
     def write_budget_gb(self, explicit: float | None = None) -> float:
-        """Return the budget for disk writes. Directories of earlier releases have no budget, which is 0."""
-        return self.number("write-budget-gb", explicit, 0.0 if has_begun(self._directory) else WRITE_BUDGET_GB)
+        """Return the budget for disk writes, which is 0 if they are not limited."""
+        return self.number("write-budget-gb", explicit, WRITE_BUDGET_GB)
 
     def size_limits(self) -> LeadOptions:
+        """Return the size limits of the logs, among default options."""
         return LeadOptions(
             journal_mb=self.number("journal-mb", None, LeadOptions.journal_mb),
-            tape_mb=self.number("tape-mb", None, LeadOptions.tape_mb),
+            event_log_mb=self.number("tape-mb", None, LeadOptions.event_log_mb),
             archive_mb=self.number("archive-mb", None, LeadOptions.archive_mb),
         )
 
@@ -104,13 +109,13 @@ class Remembered:
         """Return the job settings that earlier starts were given, or None if the directory has no record."""
         try:
             return dict(json.loads(self._file(_JOB).read_bytes()))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError, TypeError) as error:
             raise UsageError(f"{self._file(_JOB)} cannot be read ({error}); delete it to continue") from None
 
     def awaits_script(self) -> bool | None:
-        """Whether the run has no task, so that scripts join it. None if an earlier release last started it."""
+        """Whether the run has no task, so that scripts join it. None until a start has recorded that."""
         return {"script": True, "task": False}.get(self.text(_TRAINS))
 
     def store_awaits_script(self, script: bool) -> None:
@@ -152,6 +157,7 @@ class Remembered:
         self.store(_JOB, json.dumps({**(self.job() or {}), **values}))
 
     def store_flags(self, options: LeadOptions) -> None:
+        """Store the flags of a start that has succeeded."""
         page = options.page
         assert page is not None
         self.store_checkpoints(options.checkpoints or "")
@@ -163,7 +169,7 @@ class Remembered:
             "public-url": page.public_url,
             "drain-s": options.drain_s,
             "journal-mb": options.journal_mb,
-            "tape-mb": options.tape_mb,
+            "tape-mb": options.event_log_mb,
             "archive-mb": options.archive_mb,
             "alert-url": options.alert_url or "",
             "sink": "\n".join(map(_absolute_sink, options.sinks)),

@@ -58,6 +58,7 @@ class RunDirectory:
             self._lock = None
 
     def secret(self, name: str) -> str:
+        """Read a secret, generating it on first use."""
         return self.remember(name, lambda: secrets.token_urlsafe(24))
 
     def remember(self, name: str, make: Callable[[], str]) -> str:

@@ -58,6 +58,7 @@ class Announcements:
         self.script_curves = ScriptCurves()
 
     async def listen(self) -> None:
+        """Follow the announcements until cancelled."""
         while True:
             pubsub = self._redis.pubsub()
             try:
@@ -71,7 +72,7 @@ class Announcements:
                 await asyncio.sleep(_RETRY_S)
             finally:
                 with suppress(*OUTAGE):
-                    await pubsub.aclose()  # type: ignore[no-untyped-call]
+                    await pubsub.aclose()
 
     async def _read(self, visit_id: str) -> None:
         self._forget_silent()

@@ -23,7 +23,6 @@ from anabranch.identity.comparison import (
     remedy,
     short_name,
 )
-from anabranch.identity.disclosure.outlines import sealed
 from anabranch.queue.protocol.host import AssignmentRequest, Outline
 
 #: - `unused`: nothing has been trained, and no script's job is declared.
@@ -85,7 +84,7 @@ class Comparisons:
                 continue
             key = (job.number, id(outline))
             if key not in self._cache:  # The entry keeps the outline alive, and so keeps its id from being reused.
-                self._cache[key] = (outline, differences(self._request.outline, sealed(outline), f"job {job.number}"))
+                self._cache[key] = (outline, differences(self._request.outline, outline, f"job {job.number}"))
             _, differing = self._cache[key]
             results.append(differing)
         return min(results, key=lambda differing: (len(decisive(differing)), len(differing)), default=[])
@@ -325,7 +324,7 @@ def _has_joined(request: AssignmentRequest, job: JobRecord) -> bool:
 def _draws_its_own_trials(request: AssignmentRequest, job: JobRecord, differing: list[ScriptDifference]) -> bool:
     """Whether nothing that the two programs were given explains their different settings."""
     ours = request.outline
-    theirs = sealed(job.outlines[0])
+    theirs = job.outlines[0]
     aspects = {difference.aspect for difference in decisive(differing)}
     if not ours.code or ours.code != theirs.code or _has_joined(request, job):
         return False
@@ -343,7 +342,7 @@ def _draws_its_own_trials(request: AssignmentRequest, job: JobRecord, differing:
 def _has_other_data_or_weights(request: AssignmentRequest, job: JobRecord, differing: list[ScriptDifference]) -> bool:
     """Whether the user has evidently meant the script to be a worker of this job, which it cannot be."""
     ours = request.outline
-    theirs = sealed(job.outlines[0])
+    theirs = job.outlines[0]
     aspects = {difference.aspect for difference in decisive(differing)}
     if request.again or not aspects & {"data", "model"} or aspects & {"code", "stage"} or ours.key != theirs.key:
         return False

@@ -88,6 +88,7 @@ class Dispatcher:
         return None
 
     async def carry_out(self, visitor: KnownVisitor, decision: Decision) -> None:
+        """Act on a decision, and send the script its answer."""
         name = visitor.request.member
         launcher = self.visitors.launchers.get(visitor.visit.launch)
         self.tickets.remove_member(name)

@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.host.run_setup.run_directory import RunDirectory
@@ -101,6 +100,7 @@ class Host:
 
     @property
     def job(self) -> int:
+        """The current job's number."""
         return self._jobs.current.number if self._jobs.all else 1
 
     async def prepare(self, url: RunUrl, options: LeadOptions) -> LeadOptions:
@@ -114,7 +114,7 @@ class Host:
             self._salt = RunDirectory(self._directory).secret("salt")
         async with aclosing(connect(url, name="anabranch-host")) as self._redis:
             self._jobs.all = await next_job.recover(self._redis, self._keys, self._directory)
-            for invitation in await access.invited(self._redis, url.run):  # An earlier release may have made them.
+            for invitation in await access.invited(self._redis, url.run):  # Their stored rules may be outdated.
                 await access.renew_rules(self._redis, invitation)
             await self._post_notice()
         return replace(options, stay=True, init=None if self._jobs.has_used_init else options.init)
@@ -140,7 +140,7 @@ class Host:
                 await end_tasks(loop, visits, announcements)
                 self._jobs.update_current(synchronizer, write=True)
                 with suppress(AnabranchError, *STALL):
-                    async with compat.timeout(KEEP_SERVED_S):
+                    async with asyncio.timeout(KEEP_SERVED_S):
                         await self._earlier_jobs.end_all()
 
     def _create_parts(self, on_job_end: Callable[[], None]) -> None:
@@ -188,6 +188,7 @@ class Host:
         return self._announcements.launch_folder
 
     def status(self) -> dict[str, Any]:
+        """Return the host's part of the status page."""
         return {
             "job": self.job,
             "stays": self._stays,
@@ -199,9 +200,11 @@ class Host:
         }
 
     def script_curves(self) -> dict[str, Any]:
+        """Return the curves that the script of this host's launch has written for TensorBoard."""
         return self._announcements.script_curves.model_dump()
 
     def jobs(self) -> list[dict[str, Any]]:
+        """Describe the jobs that have begun."""
         begun = [job for job in self._jobs.all if job.closed or job.outlines or job.workers]
         return [job.shown(address(self._synchronizer), current=not job.closed) for job in begun]
 
@@ -210,7 +213,7 @@ class Host:
     async def _loop(self) -> None:
         while True:
             with suppress(TimeoutError):
-                async with compat.timeout(POLL_INTERVAL_S):
+                async with asyncio.timeout(POLL_INTERVAL_S):
                     await self._visitors.changed.wait()
             self._visitors.changed.clear()
             try:

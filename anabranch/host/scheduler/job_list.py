@@ -11,7 +11,6 @@ from anabranch.host.scheduler import records, summary
 from anabranch.host.scheduler.news import NewsLog
 from anabranch.host.scheduler.records import JobRecord
 from anabranch.identity.comparison import differences
-from anabranch.identity.disclosure.outlines import sealed
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.protocol.host import Outline
@@ -82,7 +81,7 @@ class JobList:
     def add_outline(self, job: JobRecord, outline: Outline) -> None:
         """Let a script describe the job from now on, unless an equal one does already."""
         for known in job.outlines:
-            if all(difference.kind == "unchecked" for difference in differences(outline, sealed(known), "")):
+            if all(difference.kind == "unchecked" for difference in differences(outline, known, "")):
                 return
         if len(job.outlines) < records.MAX_OUTLINES:
             job.outlines = [*job.outlines, outline]

@@ -102,6 +102,7 @@ def _bring_checkpoints(directory: Path, job: JobRecord) -> None:
 
 
 def has_checkpoint(directory: Path, number: int) -> bool:
+    """Whether an earlier job has a checkpoint from which it can continue."""
     with suppress(OSError):
         return bool(listing.listed(open_place(location_of(records.folder_of(directory, number)))))
     return False

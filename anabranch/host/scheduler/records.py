@@ -22,8 +22,9 @@ from anabranch.checkpoints.location import FOLDER, below, open_place
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.host.run_setup.remembered import Remembered
 from anabranch.host.run_setup.run_directory import RunDirectory
+from anabranch.identity.disclosure.outlines import sealed
 from anabranch.orchestrator.replay import archive, journal
-from anabranch.orchestrator.reporting import tape
+from anabranch.orchestrator.reporting import event_log
 from anabranch.queue.protocol.host import Outline
 
 JOBS = "jobs"
@@ -31,7 +32,7 @@ SUMMARY = "summary.json"
 STATE = "state.msgpack"  # The last checkpoint may be older than the job's last evaluation and its end.
 MAX_OUTLINES = 32
 
-_OF_A_JOB = (FOLDER, *tape.NAMES, journal.FOLDER, archive.FOLDER)
+_OF_A_JOB = (FOLDER, *event_log.NAMES, journal.FOLDER, archive.FOLDER)
 
 
 class Metric(BaseModel):
@@ -108,8 +109,14 @@ def read_all(directory: Path) -> list[JobRecord]:
                 f"{file} cannot be read ({reason}): restore it, or move {file.parent} out of the run directory"
             ) from None
         if file.parent.name == str(job.number):  # A copy that the user keeps beside it is not a job.
-            jobs.append(job)
+            jobs.append(_migrate(job))
     return sorted(jobs, key=lambda job: job.number)
+
+
+def _migrate(job: JobRecord) -> JobRecord:
+    """Give a stored summary its present form, in which the outlines are sealed."""
+    job.outlines = [sealed(outline) for outline in job.outlines]
+    return job
 
 
 def _first_problem(error: ValidationError) -> str:

@@ -33,4 +33,5 @@ class Tickets:
         self.all = [ticket for ticket in self.all if ticket.member != name]
 
     def remove_job(self, number: int) -> None:
+        """Forget the admissions to a job that has given way to the next."""
         self.all = [ticket for ticket in self.all if ticket.job != number]

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 from anabranch._version import VERSION
 from anabranch.errors import AnabranchError
 from anabranch.host.scheduler.assignment import Comparisons
-from anabranch.identity.disclosure.outlines import sealed
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.protocol.host import (
@@ -71,6 +70,7 @@ class KnownVisitor:
         return self.visit.request is not None and (self.answer is None or self.answer.verdict == "wait")
 
     def enter(self, state: str, detail: str = "") -> None:
+        """Set the state that the page shows for a launcher."""
         if state != self.state:
             self.state = state
             self.since = time.monotonic()
@@ -90,6 +90,7 @@ class Visitors:
 
     @property
     def launchers(self) -> dict[str, KnownVisitor]:
+        """The visitors that are launchers, by the id of their launch."""
         return {visitor.visit.launch: visitor for visitor in self.all.values() if visitor.visit.request is None}
 
     def asking(self) -> list[KnownVisitor]:
@@ -97,6 +98,7 @@ class Visitors:
         return [visitor for visitor in self.all.values() if visitor.is_asking]
 
     async def listen(self) -> None:
+        """Follow the visits until cancelled."""
         while True:
             pubsub = self._redis.pubsub()
             try:
@@ -115,9 +117,10 @@ class Visitors:
                 await asyncio.sleep(_RETRY_S)
             finally:
                 with suppress(*OUTAGE):
-                    await pubsub.aclose()  # type: ignore[no-untyped-call]
+                    await pubsub.aclose()
 
     async def _read(self, visit_id: str, *, idle: bool) -> None:
+        """Take note of a visit that is new, repeated or withdrawn."""
         key = self._keys.visit(visit_id)
         known = self.all.get(visit_id)
         if known is not None and await self._redis.exists(key):
@@ -154,6 +157,7 @@ class Visitors:
         self.all = {visit_id: visitor for visit_id, visitor in self.all.items() if visitor.seen_at > oldest}
 
     async def answer(self, visitor: KnownVisitor, answer: Answer) -> None:
+        """Store an answer where the script looks for it."""
         message = without_aliases(answer.says)
         if answer.says != message:
             answer = answer.model_copy(update={"says": message, "says_with_aliases": answer.says})
@@ -189,10 +193,6 @@ def name_in(visit_id: str) -> str:
 def _parse_visit(data: bytes | str, name: str) -> Visit:
     """Raise `ValueError` if the visit cannot be read, or asks for another worker. Only its key proves the name."""
     visit = Visit.model_validate_json(data)
-    if visit.request is None:
-        return visit
-    if visit.request.member != name:
+    if visit.request is not None and visit.request.member != name:
         raise ValueError(f"it asks for {visit.request.member}")
-    # A worker of an earlier release has not sealed its outline.
-    request = visit.request.model_copy(update={"outline": sealed(visit.request.outline)})
-    return visit.model_copy(update={"request": request})
+    return visit

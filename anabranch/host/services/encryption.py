@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import ServerError
 from anabranch.queue.server.embedded import MALLOC, watchdog_command
@@ -71,7 +70,7 @@ class Front:
         self._process = process
         assert process.stdout is not None
         try:
-            async with compat.timeout(START_S):
+            async with asyncio.timeout(START_S):
                 output = [await process.stdout.readline() for _ in range(2)]  # its pid, its ports
         except TimeoutError:
             await self._end()

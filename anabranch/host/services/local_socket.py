@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.host.run_setup.run_directory import LOOPBACK, RunDirectory
@@ -57,7 +56,7 @@ async def ask(directory: Path, request: str) -> str:
         with closing(writer):
             writer.write(f"{secret}\n{json.dumps(request)}\n".encode())
             succeeded, text = json.loads(await reader.readline())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise UsageError(
             f"no `anabranch up` answers in {directory}: start it with --checkpoints to choose a location"
         ) from None
@@ -68,7 +67,7 @@ async def ask(directory: Path, request: str) -> str:
 
 async def _serve(answer: Handler, secret: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with closing(writer), suppress(OSError, ValueError):
-        async with compat.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_S):
             if not hmac.compare_digest((await reader.readline()).strip(), secret.encode()):
                 return
             request = str(json.loads(await reader.readline()))

@@ -59,6 +59,7 @@ def is_mapped_port(public_url: str) -> bool:
 
 
 def mapped_url(url: RunUrl, public_url: str) -> RunUrl:
+    """Return the run's URL with the host and port of a `tcp://` address."""
     parts = urlsplit(public_url)
     return url.at((parts.hostname or "", parts.port or 0))
 

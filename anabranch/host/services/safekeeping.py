@@ -9,17 +9,16 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch._util import compat
 from anabranch.admin.operate import operator
 from anabranch.checkpoints.location import open_place
 from anabranch.errors import AnabranchError, CheckpointError, UsageError
 from anabranch.host.run_setup.remembered import Remembered
 from anabranch.host.up import Up
+from anabranch.orchestrator.storage.checkpoints import NO_MODEL
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.client.durability import confirm_appended
 from anabranch.queue.client.retries import REPLY_S
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.refusals import NO_MODEL
 
 log = logging.getLogger("anabranch.run")
 
@@ -97,7 +96,7 @@ class Safekeeping:
         server = self._running.server
         if server.running and not server.was_suspended:
             with suppress(AnabranchError, TimeoutError):
-                async with compat.timeout(REPLY_S), operator(RunUrl.parse(server.url), check=False) as redis:
+                async with asyncio.timeout(REPLY_S), operator(RunUrl.parse(server.url), check=False) as redis:
                     await confirm_appended(redis)
                     return True
         return False
@@ -119,7 +118,7 @@ class Safekeeping:
                     shlex.quote(str(self._directory)),
                 )
             with suppress(TimeoutError):  # Each attempt may write gigabytes before it fails.
-                async with compat.timeout(max(RETRY_S, 3 * (time.monotonic() - began))):
+                async with asyncio.timeout(max(RETRY_S, 3 * (time.monotonic() - began))):
                     await give_up.wait()
 
     async def _write(self) -> str:

@@ -21,7 +21,7 @@ import numpy as np
 
 from anabranch._util.files import write_atomically
 from anabranch._util.values import folder
-from anabranch.identity.source_code import digest_of, script_file
+from anabranch.inspection.source_code import digest_of, script_file
 
 VARIABLE = "ANABRANCH_KEY"
 PROJECTIONS = 6

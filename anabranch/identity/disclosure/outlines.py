@@ -11,13 +11,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
 from typing import Any
 
 from anabranch.identity.comparison import OF_THE_DATASET, WHOLE_FILE, short_name
 from anabranch.identity.disclosure.keys import Key, key_of, machine_key
 from anabranch.identity.disclosure.schema import OUTLINE, is_known_setting, is_omitted
-from anabranch.identity.machine import HARDWARE, SCRIPT, is_local, plain_name, short_digest
+from anabranch.inspection.machine import HARDWARE, SCRIPT, is_local, plain_name, short_digest
 from anabranch.queue.protocol.host import ALIAS, Input, Outline
 
 OMITTED = "omitted"
@@ -197,15 +196,10 @@ def _part(key: Key, name: str) -> str:
 
 
 def sealed(outline: Outline) -> Outline:
-    """Seal an earlier release's outline in the place of its worker."""
+    """Return a stored outline in its sealed form, as its worker would have sent it."""
     if outline.key:
         return outline
-    return _sealed(outline.model_dump_json())
-
-
-@lru_cache(maxsize=256)
-def _sealed(stored: str) -> Outline:
-    return Sealer(Outline.model_validate_json(stored), machine=Key(stored.encode())).outline
+    return Sealer(outline, machine=Key(outline.model_dump_json().encode())).outline
 
 
 def sealed_description(key: Key, description: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from anabranch.identity.disclosure.keys import VARIABLE
 from anabranch.identity.disclosure.outlines import OMITTED, Sealer
-from anabranch.identity.machine import SCRIPT
+from anabranch.inspection.machine import SCRIPT
 from anabranch.queue.protocol.host import Outline
 
 WIDTH = 110

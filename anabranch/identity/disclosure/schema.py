@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
-from anabranch.identity.machine import is_local, plain_name
+from anabranch.inspection.machine import is_local, plain_name
 
 #: - `clear`: a count or flag, or a name of the script, the model or a known training setting.
 #: - `tensors`: samples of the weights, or a digest of them.
@@ -66,6 +66,7 @@ FACTS: dict[str, Content] = {
     r"monitored metric at \d+": "numbers",  # A Lightning script chooses its best checkpoint by this training metric.
     r"plateau \d+, call \d+": "numbers",  # what a plateau scheduler has got
     "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`engines/loss_checks.py`).
+    "steps in lockstep": "numbers",  # their number, their micro-batch and their accumulation
     r"rates at \d+": "numbers",  # a sample of the learning rates (`engines/optimizer/rate_checks.py`)
     r"checkpoint at \d+": "numbers",  # A worker has saved a checkpoint of this job.
     "id of the job": "numbers",  # a random number

@@ -82,7 +82,7 @@ def storable(name: str, value: Any) -> Any:
     plain = _plain(value)
     try:
         fits = len(pack(plain)) <= FACT_LIMIT // 2
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         fits = False
     if not fits:
         raise UsageError(

@@ -45,6 +45,7 @@ class Gpu:
         return name == self.index or (name.startswith("GPU-") and self.uuid.startswith(name))
 
     def load(self) -> str:
+        """Describe how much of the GPU is in use."""
         return f"{self.used_mib:,} of {self.total_mib:,} MiB in use, {self.utilization_percent}% utilization"
 
 

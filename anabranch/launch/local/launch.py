@@ -17,7 +17,6 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from anabranch._util import compat
 from anabranch._util.system import processes, signals
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.frontends import ATTACH
@@ -28,6 +27,7 @@ from anabranch.launch.local import unattached, write_limits
 from anabranch.launch.local.process_family import Family
 from anabranch.queue.client.connection import CONNECT_S, connect, plainly
 from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.releases import check_leader
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.server_errors import is_unanswered, out_of_reach
 from anabranch.queue.client.url import RunUrl
@@ -85,7 +85,7 @@ async def _retry(problem: Callable[[], Awaitable[str]], limit_s: float) -> str:
 async def _describe_silence(redis: Redis, url: RunUrl) -> str:
     """Describe a server that does not answer. `check_server` reports the errors that waiting cannot fix."""
     try:
-        async with compat.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_S):
             await redis.ping()
     except CommandRefused:
         pass
@@ -96,9 +96,13 @@ async def _describe_silence(redis: Redis, url: RunUrl) -> str:
 
 
 async def _describe_missing_run(redis: Redis, url: RunUrl) -> str:
-    if await read_run(redis, Keys(url.run)) is not None:
-        return ""
-    return await no_such_run(redis, url.run)
+    """Describe a run that does not exist. Raises `SchemaMismatch` if another release leads it."""
+    keys = Keys(url.run)
+    record = await read_run(redis, keys)
+    if record is None:
+        return await no_such_run(redis, url.run)
+    await check_leader(redis, keys, record)
+    return ""
 
 
 def leave(reason: str) -> None:
@@ -120,6 +124,7 @@ class _ProgramCheck:
         self._brief_run = brief_run.current()
 
     def must_end(self, family: Callable[[], Family]) -> bool:
+        """Whether the program must be ended, because its brief run is over or a check has found a problem."""
         brief = self._brief_run
         if brief is not None and (brief.is_over or os.getppid() != brief.owner):
             self.is_halted = True

@@ -61,6 +61,8 @@ def variables_for(gpu: str) -> dict[str, str]:
 
 @dataclass
 class _GpuWorkerProcess:
+    """The plain launch for one GPU, with the folder that has its private files and its marks."""
+
     gpu: str
     folder: Path
     process: subprocess.Popen[bytes]
@@ -110,6 +112,7 @@ def launch(
 def _started(
     command: list[str], variables: dict[str, str], folder: Path, index: int
 ) -> Iterator[subprocess.Popen[bytes]]:
+    """Run one worker's launch during the block. All but the first write their output to a log in their folder."""
     folder.mkdir()
     environment = os.environ | variables
     with ExitStack() as stack:

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
 from functools import partial
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks, run_async
+from anabranch._util.system import IS_LINUX
 from anabranch.errors import AnabranchError
 from anabranch.launch.local import process_family
 from anabranch.queue.client.connection import connect
@@ -57,7 +57,7 @@ class CpuActivity:
 
 def program_cpu_s(launcher: int) -> float | None:
     """Return the processor time of a process's descendants, or None where it is unknown."""
-    if not (process_family.PROC / "self/stat").exists():
+    if not IS_LINUX:  # Elsewhere, the time of ended children is missing.
         return None
     return sum(process.cpu_s or 0.0 for process in process_family.find(secrets.token_hex(), launcher).values())
 
@@ -77,6 +77,7 @@ def present(url: RunUrl, name: str, label: str, launch: str) -> Iterator[None]:
 
 
 async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) -> None:
+    """Keep telling the host that the program runs and whether it is idle, until `ending` is set."""
     keys = Keys(url.run)
     activity = CpuActivity(partial(program_cpu_s, os.getpid()), time.monotonic())
     has_host = False  # The run may have only a synchronizer.
@@ -85,7 +86,7 @@ async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) 
         nonlocal has_host
         while True:
             try:
-                async with compat.timeout(REPLY_S):
+                async with asyncio.timeout(REPLY_S):
                     has_host = has_host or await read_notice(redis, keys) is not None
                     if has_host:
                         await visitor.repeat(idle=activity.is_idle(time.monotonic()))

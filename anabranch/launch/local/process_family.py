@@ -1,6 +1,6 @@
 """Finds the processes of a launched program, including those whose parents have ended.
 
-As a script, this is the guard that kills them once `anabranch launch` is gone. It needs only the standard library.
+As a script, this is the guard that kills them once `anabranch launch` is gone. It imports nothing else of ours.
 """
 
 from __future__ import annotations
@@ -8,14 +8,15 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-PROC = Path("/proc")
+import psutil
+
 _SHELLS = frozenset({"sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "fish", "busybox"})
 
 
@@ -28,21 +29,25 @@ class ProcessInfo:
     group: int
     name: str
     marked: bool  # Its environment shows that it belongs to the program.
-    caught: int = 0  # bit n - 1: it has a handler for signal n; known on Linux only
-    cpu_s: float | None = None  # with that of the children that it has waited for; likewise
+    cpu_s: float | None = None  # with that of the children that it has waited for, on Linux
 
     @property
     def is_shell(self) -> bool:
         return self.name in _SHELLS
 
     def catches(self, number: int) -> bool:
-        return bool(self.caught >> (number - 1) & 1)
+        """Whether the process has a handler for this signal. Only Linux tells that, and psutil does not offer it."""
+        with suppress(OSError):
+            mask = Path(f"/proc/{self.pid}/status").read_bytes().partition(b"\nSigCgt:")[2][:17]
+            return bool(int(mask or b"0", 16) >> (number - 1) & 1)
+        return False
 
 
 class Family(dict[int, ProcessInfo]):
     """A launched program's live processes at one moment, by pid."""
 
     def ancestors(self, process: ProcessInfo) -> Iterator[ProcessInfo]:
+        """Yield the process's ancestors within the program, beginning with its parent."""
         while process.parent in self:
             process = self[process.parent]
             yield process
@@ -54,57 +59,58 @@ class Family(dict[int, ProcessInfo]):
 
 def find(mark: str, parent: int | None = None) -> Family:
     """Return the processes with `mark` in their environment, the children of `parent`, and all their descendants."""
-    has_proc = (PROC / "self/stat").exists()
-    everyone = list(_from_proc(mark) if has_proc else _from_ps(mark))
+    children: dict[int, list[psutil.Process]] = defaultdict(list)
+    parents: dict[int, int] = {}
+    marked: dict[int, psutil.Process] = {}
+    for pid in psutil.pids():
+        with suppress(psutil.Error, OSError):
+            process = psutil.Process(pid)
+            parents[pid] = process.ppid()
+            children[parents[pid]].append(process)
+            if _is_marked(process, mark):
+                marked[pid] = process
     family = Family()
-    new = [process for process in everyone if process.marked or process.parent == parent]
-    while new:
-        family.update((process.pid, process) for process in new)
-        new = [process for process in everyone if process.parent in family and process.pid not in family]
+    waiting = [*marked.values(), *(() if parent is None else children.pop(parent, ()))]
+    for process in waiting:
+        found = _described(process, parents[process.pid], marked=process.pid in marked)
+        if found is not None:
+            family[found.pid] = found
+            waiting += children.pop(found.pid, ())
     family.pop(os.getpid(), None)
     return family
 
 
+def guard_command() -> list[str]:
+    """Return the command that runs this file as the guard, isolated from the user's packages and start-up hooks."""
+    code = "import runpy, sys; sys.path.append(sys.argv[1]); runpy.run_path(sys.argv[2], run_name='__main__')"
+    return [sys.executable, "-I", "-S", "-c", code, str(Path(psutil.__file__).parents[1]), __file__]
+
+
 def send(pids: Iterable[int], number: int) -> None:
+    """Send a signal to each of these processes that still exists and is ours."""
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
 
 
-def _from_proc(mark: str) -> Iterator[ProcessInfo]:
-    for folder in PROC.glob("[0-9]*"):
-        try:
-            head, _, tail = (folder / "stat").read_text(errors="replace").rpartition(")")
-        except OSError:
-            continue
-        fields = tail.split()
-        if not fields or fields[0] in "ZX":
-            continue
-        name = head.partition("(")[2]
-        marked = False
-        with suppress(OSError):  # Other users' processes are private.
-            name = (folder / "exe").readlink().name  # `stat` has the script's name instead of the shell's.
-            marked = os.fsencode(mark) in (folder / "environ").read_bytes()
-        cpu_s = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-        yield ProcessInfo(
-            pid=int(folder.name),
-            parent=int(fields[1]),
-            group=int(fields[2]),
-            name=name,
-            marked=marked,
-            caught=int(fields[31]),
-            cpu_s=cpu_s,
-        )
+def _is_marked(process: psutil.Process, mark: str) -> bool:
+    with suppress(psutil.Error, OSError):  # Other users' processes are private.
+        return any(mark in value for value in process.environ().values())
+    return False
 
 
-def _from_ps(mark: str) -> Iterator[ProcessInfo]:
-    command = ["ps", "axeww", "-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat=", "-o", "command="]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, errors="replace") as ps:
-        lines = ps.communicate()[0].splitlines()
-    for words in map(str.split, lines):
-        if len(words) > 4 and "".join(words[:3]).isdecimal() and int(words[0]) != ps.pid and words[3][0] != "Z":
-            pid, parent, group = map(int, words[:3])
-            yield ProcessInfo(pid, parent, group, Path(words[4]).name, any(mark in word for word in words[4:]))
+def _described(process: psutil.Process, parent: int, *, marked: bool) -> ProcessInfo | None:
+    """Describe a process, or return None if it has ended."""
+    try:
+        if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+            return None
+        found = process.as_dict(["exe", "name", "cpu_times"])  # What is private is None.
+        group = os.getpgid(process.pid)
+    except psutil.Error, OSError:
+        return None
+    name = os.path.basename(found["exe"] or found["name"] or "")  # `name` is the script's instead of the shell's.
+    cpu_s = sum(found["cpu_times"][:4]) if found["cpu_times"] else None
+    return ProcessInfo(process.pid, parent, group, name, marked, cpu_s)
 
 
 def _guard() -> None:

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from anabranch.identity.disclosure.keys import Key, key_of, users_key
 from anabranch.identity.disclosure.schema import is_omitted
 from anabranch.identity.inputs import inputs_of
-from anabranch.identity.machine import SCRIPT, plain_name
-from anabranch.identity.source_code import SourceCode
+from anabranch.inspection.machine import SCRIPT, plain_name
+from anabranch.inspection.source_code import SourceCode
 from anabranch.launch.local.training_command import training_command
 from anabranch.queue.protocol.host import Notice
 
@@ -39,7 +39,7 @@ def draw_for(
     first = _seed(f"{notice.salt} {identity}")
     latest = _latest(first, notice)
     if latest is None and not any(word.endswith(".py") for word in command):
-        # Before release 0.13, all such commands had one sequence. A job from that time may be unfinished.
+        # A stored job may have its seed from the one sequence that all such commands shared before release 0.13.
         older = _latest(_seed(f"{notice.salt} "), notice)
         if older is not None and not _must_move_on(older, notice, again=again):
             return Draw(older, in_group)

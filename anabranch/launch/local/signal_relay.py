@@ -108,6 +108,7 @@ class SignalRelay:
 
     @property
     def ending_signal(self) -> int:
+        """The latest terminating signal, or 0."""
         return 0 if self._ending is None else self._ending.number
 
     def witness_pids(self) -> list[int]:
@@ -156,6 +157,7 @@ class SignalRelay:
         send(rank_launchers, signal.SIGCONT if need_their_parent else signal.SIGSTOP)
 
     def _signal_trainer(self, ending: _Ending, trainer: ProcessInfo, family: Family, *, is_rank: bool) -> None:
+        """Signal a trainer that has not got the signal, and pause the shells and any torchrun above it."""
         # A shell starts its background commands with the keyboard's signals ignored.
         ignores_it = ending.number in started_trainers(self._started)[trainer.pid]
         is_forwarded = trainer.parent in ending.reached_directly and trainer.parent in family  # as by torchrun

@@ -11,7 +11,6 @@ import logging
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -59,7 +58,7 @@ def supervise(start: Callable[..., subprocess.Popen[bytes]], started: Path, must
 @contextmanager
 def _guarded(folder: Path) -> Iterator[int]:
     """Start the process that kills the program if this one is killed, and yield its pid."""
-    command = [sys.executable, "-I", "-S", process_family.__file__]
+    command = process_family.guard_command()
     with subprocess.Popen(
         command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
     ) as guard:

@@ -28,6 +28,7 @@ def find(family: Family, started: Path) -> str:
 
 
 def describe(python: str) -> str:
+    """Explain why a script of this Python would train alone, and give the remedy."""
     path_file = path_file_of(python)
     if path_file is not None:
         return (

@@ -20,7 +20,7 @@ from contextlib import ExitStack, closing
 from ctypes.wintypes import HANDLE
 from pathlib import Path
 
-from anabranch._util.system import signals, windows
+from anabranch._util.system import processes, signals, windows
 from anabranch.hook import trainers
 from anabranch.launch.local.process_family import Family, ProcessInfo
 from anabranch.launch.local.supervision import LINGER_S, MustEnd
@@ -40,6 +40,8 @@ def supervise(start: Callable[..., subprocess.Popen[bytes]], started: Path, must
 
 
 class _WindowsProcessSupervisor:
+    """Waits for a program whose processes are in one job object, and decides its exit status."""
+
     def __init__(
         self, job: windows.JobObject, started: Path, received: deque[int], must_end: MustEnd, stack: ExitStack
     ) -> None:
@@ -51,7 +53,8 @@ class _WindowsProcessSupervisor:
         self._handles: dict[int, HANDLE] = {}  # of the processes whose status may count
 
     def run(self, program: subprocess.Popen[bytes]) -> int:
-        is_shell = os.path.basename(windows.program_of(program.pid)).lower() in _SHELLS
+        """Wait for the program, and return its status, or that of a trainer whose failure a shell has hidden."""
+        is_shell = os.path.basename(processes.program_of(program.pid)).lower() in _SHELLS
         while program.poll() is None:
             if is_shell:  # It goes on after a command has failed, and then often ends with status 0.
                 self._keep_statuses(self._live_trainers())
@@ -105,6 +108,6 @@ class _WindowsProcessSupervisor:
     def _family(self) -> Family:
         family = Family()
         for pid in self._job.pids():
-            name = os.path.basename(windows.program_of(pid))
+            name = os.path.basename(processes.program_of(pid))
             family[pid] = ProcessInfo(pid, parent=0, group=0, name=name, marked=True)
         return family

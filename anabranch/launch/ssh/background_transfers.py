@@ -22,6 +22,7 @@ class MergeWaits:
         self._since: float | None = None
 
     def update(self, status: Mapping[str, Any]) -> None:
+        """Note from the host's status since when all of several workers have been out of data."""
         training = (status.get("job") or {}).get("batches", {})
         members = [one for one in status.get("members", ()) if one["name"] in training and not one["gone"]]
         if len(members) < 2 or any(member["condition"] != "out of data" for member in members):

@@ -56,6 +56,7 @@ class LaunchContext:
             self._has_warned = True
 
     def enter(self, stage: LaunchStage) -> None:
+        """Record how far the launch has come."""
         if self.record.state != stage:
             self.record.state = stage
             self.store_record()
@@ -88,6 +89,7 @@ class LaunchContext:
             self.record.holdings = holdings
 
     def held(self, kind: HoldingKind) -> list[MachineHolding]:
+        """Return what the machines still hold of one kind, according to the record."""
         return [holding for holding in self.record.holdings if holding.kind == kind]
 
     def settle(self, settled: Sequence[MachineHolding], remaining: Sequence[MachineHolding] = ()) -> None:
@@ -120,6 +122,7 @@ class LaunchContext:
         return "|".join([*patterns, _PASSWORD_IN_URL])
 
     def hide_secrets(self, text: str) -> str:
+        """Return the text with each secret replaced by asterisks."""
         return re.sub(self.secrets(), "***", text)
 
 

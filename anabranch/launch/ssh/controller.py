@@ -123,6 +123,7 @@ class Controller:
         self._signal = signal_name
 
     async def run(self) -> int:
+        """Take the launch through its stages, close the connections, and return the launcher's exit status."""
         try:
             try:
                 status = await self._run_stages()
@@ -186,6 +187,7 @@ class Controller:
     # --- starting and supervising -------------------------------------------------------------------------
 
     async def _start(self) -> _Stage | int:
+        """Start the host, the workers and the background tasks. Each stage returns the next, or an exit status."""
         self._hosting.begin()
         self._pool.begin(attaches=self._attaches)
         if self._first_request:
@@ -209,6 +211,7 @@ class Controller:
         return _Stage.SUPERVISING
 
     async def _supervise(self) -> _Stage | int:
+        """Serve the requests of `attach` until the job ends, is stopped, or can go on without this launcher."""
         first_finished_at: float | None = None
         while True:
             self._check_tasks()
@@ -320,6 +323,7 @@ class Controller:
     # --- the end ------------------------------------------------------------------------------------------
 
     async def _stop(self) -> _Stage | int:
+        """Stop the workers after a signal or a request. A signal to `attach` only leaves a detached job."""
         await self._end_changes()
         is_requested = self._pool.is_stop_requested  # Otherwise a signal has come.
         if self._attaches and self._record.is_detached and not is_requested:
@@ -350,6 +354,7 @@ class Controller:
         return self._pool.unreached() if self._record.is_detached else []
 
     async def _conclude(self) -> _Stage | int:
+        """Stop the workers that still run after the job, and decide whether the launch has failed."""
         await self._end_changes()
         self._launch.screen.progress(None)
         running = self._pool.in_state(WorkerState.RUNNING)
@@ -385,6 +390,7 @@ class Controller:
         self._record.exit_status = self._status_without_results
 
     async def _fetch(self) -> _Stage | int:
+        """End the host, bring the files home, and return the exit status."""
         self._fetching_at = time.monotonic()
         if self._pool.unreached():
             self._notify(f"a worker may still run on {list_some(self._pool.unreached())}, which cannot be reached")

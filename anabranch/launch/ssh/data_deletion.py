@@ -63,6 +63,7 @@ def _spared(launch: LaunchContext, *, is_running: bool) -> list[str]:
 
 
 def mention(launch: LaunchContext) -> None:
+    """Say at the end of a launch which machines still have the user's data."""
     record = launch.record
     names = [name for name in record.machines_with_data if record.machines[name] not in (LOCAL, *record.ended)]
     if names:

@@ -69,6 +69,7 @@ class MachineHolding(BaseModel):
 
 
 def summary(holdings: Iterable[MachineHolding], launch_place: str) -> str:
+    """Return a sentence that names each machine with what it holds."""
     by_machine: dict[str, list[str]] = {}
     for holding in holdings:
         by_machine.setdefault(holding.machine, []).append(holding.describe(launch_place))

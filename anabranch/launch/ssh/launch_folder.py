@@ -17,7 +17,7 @@ import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -29,9 +29,9 @@ from anabranch.launch.ssh.holdings import HOST_FOLDER, MachineHolding, host_fold
 from anabranch.launch.ssh.packaging.packages import Packages
 from anabranch.launch.ssh.packaging.project import OURS, Project
 
-M = TypeVar("M", bound=BaseModel)
 #: A launch is `collecting` from its first finished worker until the files are here.
 LaunchStage = Literal["starting", "training", "collecting", "finished"]
+FORMAT: Final = 5  # of `launch.json`
 DEFAULT_REMOTE_DIR = "~/.anabranch"
 ESTIMATE = "0"  # the number of the folder of `launch --estimate`, here and on the machines. No launch gets it.
 MOVED_HOST = "moved"  # This file exists in `host/` once the host has moved.
@@ -43,7 +43,7 @@ _DELIVERED = "delivered.json"
 class LaunchRecord(BaseModel):
     """A launch's options and progress, as in `launch.json`. It is stored, so its fields keep their names."""
 
-    format: Literal[1, 2, 3, 4, 5] = 5
+    format: Literal[1, 2, 3, 4, 5] = FORMAT  # Only `migrate` sees an earlier one.
     command: list[str]
     subfolder: str = ""  # of the project, in which the command starts
     options: list[str] = []  # of each worker's `anabranch launch`
@@ -70,10 +70,11 @@ class LaunchRecord(BaseModel):
     again: bool = False
     wait_s: float = AWAY_S  # for which the launcher tries to reach a lost machine
     packages: Packages = Packages()
+    are_packages_comparable: bool = True  # Otherwise only the host notices if they change, through the script.
 
     id: str = ""
     key: str = ""  # ANABRANCH_KEY, unless the user has one
-    release: str = ""  # of Anabranch's files
+    release: str = ""  # the digest of Anabranch's files
     place: str = ""  # the folder below `projects` on the machines, which no other active launch has
     started: list[str] = []  # the machines on which a worker may run
     #: By machine, each worker's CUDA_VISIBLE_DEVICES. A launcher that attaches would find those GPUs busy.
@@ -139,19 +140,6 @@ class LaunchRecord(BaseModel):
         """Whether the launch's own host holds a job with which the same command can go on."""
         return self.state == "training" and not (self.url or self.is_unchanged_loop or self.missing_inputs)
 
-    def assume_holdings(self) -> None:
-        """Complete a record of format 1 or 2, which lists no holdings. Any of its machines may hold anything."""
-        self.is_unchanged_loop = any(option.startswith("--loss") for option in self.options)
-        self.is_trained = self.state == "collecting"
-        self.holdings = []
-        for name, address in self.machines.items():
-            workers = self.workers.get(name, [name]) if name in self.started else []
-            self.holdings += [
-                MachineHolding(kind="files", machine=name, address=address, folder=one) for one in workers
-            ]
-            if name == self.host_on:
-                self.holdings.append(MachineHolding(kind="host", machine=name, address=address, folder=HOST_FOLDER))
-
 
 class LaunchFolder:
     """The project's folder `.anabranch/N`, which holds one launch's record, logs and lock."""
@@ -173,6 +161,7 @@ class LaunchFolder:
 
     @classmethod
     def all_in(cls, root: Path) -> list[LaunchFolder]:
+        """Return the project's launches, newest first."""
         folders = [file.parent for file in (root / OURS).glob("*/launch.json") if file.parent.name.isdecimal()]
         folders.sort(key=lambda folder: int(folder.name), reverse=True)
         return [cls(folder) for folder in folders]
@@ -241,22 +230,18 @@ class LaunchFolder:
         return record.state != "finished" and (record.is_detached or self.has_launcher())
 
     def has_moved_host(self) -> bool:
+        """Whether its host has left the machine on which the launch began."""
         return (self.path / "host" / MOVED_HOST).exists()
 
     def record(self) -> LaunchRecord:
         """Read the stored record. Raises `UsageError` if it is damaged, or of a later release."""
-        record = self._read("launch.json", LaunchRecord)
-        if "holdings" not in record.model_fields_set and record.state in ("training", "collecting"):
-            # Those releases gave the folders of any other launch to its successor.
-            is_newest = self.all_in(self.root)[0].path == self.path
-            if is_newest or record.is_detached or record.state == "collecting":
-                record.assume_holdings()
-        return record
+        return migrate(self._read("launch.json", LaunchRecord), self)
 
     def project(self) -> Project:
+        """Read the list of the project's files."""
         return self._read("project.json", Project)
 
-    def _read(self, name: str, kind: type[M]) -> M:
+    def _read[M: BaseModel](self, name: str, kind: type[M]) -> M:
         try:
             return kind.model_validate(json.loads((self.path / name).read_bytes()))
         except (OSError, ValueError, RecursionError) as error:
@@ -302,6 +287,7 @@ class LaunchFolder:
         RunDirectory(self.path).write(_DELIVERED, json.dumps(self.delivered() | stamps))
 
     def log(self, name: str) -> Path:
+        """Return the path of a worker's or the host's log."""
         (self.path / "logs").mkdir(exist_ok=True)
         return self.path / "logs" / f"{name}.log"
 
@@ -309,3 +295,36 @@ class LaunchFolder:
         """Delete some of the launch's subfolders."""
         for folder in folders:
             shutil.rmtree(self.path / folder, ignore_errors=True)
+
+
+def migrate(record: LaunchRecord, launch_folder: LaunchFolder) -> LaunchRecord:
+    """Bring a record that was read from this folder to the present format. The file stays as it is.
+
+    Formats 4 and 5 have only added fields, whose defaults suit an earlier launch.
+    """
+    if record.format < 2:  # It lists the same packages in other files.
+        record.are_packages_comparable = False
+    if record.format < 3:
+        # The next launch has replaced such a one, and has got its folders on the machines unless they were in use.
+        is_replaced = LaunchFolder.all_in(launch_folder.root)[0].path != launch_folder.path
+        record.is_given_up |= is_replaced
+        has_folders = record.state == "collecting" or (
+            record.state == "training" and (record.is_detached or not is_replaced)
+        )
+        if has_folders and "holdings" not in record.model_fields_set:
+            record.is_unchanged_loop = any(option.startswith("--loss") for option in record.options)
+            record.is_trained = record.state == "collecting"
+            record.holdings = _possible_holdings(record)
+    record.format = FORMAT
+    return record
+
+
+def _possible_holdings(record: LaunchRecord) -> list[MachineHolding]:
+    """List everything that a launch may have left on its machines."""
+    holdings = []
+    for name, address in record.machines.items():
+        workers = record.workers.get(name, [name]) if name in record.started else []
+        holdings += [MachineHolding(kind="files", machine=name, address=address, folder=one) for one in workers]
+        if name == record.host_on:
+            holdings.append(MachineHolding(kind="host", machine=name, address=address, folder=HOST_FOLDER))
+    return holdings

@@ -1,11 +1,11 @@
 """Tells the launch folders that this user's launcher has made from those that came with a clone or an archive.
 
-A launch folder names machines and commands, and has code that `anabranch attach` runs. Either of two signs shows that
-it is the user's own, and a clone can bring neither:
+A launch folder names machines and commands, and has code that `anabranch attach` runs on them. Either of two signs
+shows that it is the user's own, and a clone can bring neither:
 
 - The list of the user's launches, which lies outside the project, has it.
-- Its file `began` still has the inode time that the record has. No program can set that time. This covers the
-  launches of earlier releases, and a project that was renamed.
+- Its file `began` still has the inode time that the record has. No program can set that time. This covers a
+  launch that is not listed, as after its project was renamed.
 """
 
 from __future__ import annotations

@@ -35,6 +35,7 @@ from anabranch.launch.ssh.phrases import option
 
 
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Parse comma-separated addresses, and return them with the `known` ones, each under a distinct name."""
     machines = dict(known or {})
     for listed in texts:
         for entry in listed.split(","):

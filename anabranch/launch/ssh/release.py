@@ -3,28 +3,23 @@
 from __future__ import annotations
 
 import hashlib
-import importlib.util
 import io
 import os
-import sys
+import re
 import tarfile
-import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
-from typing import NoReturn
 
 from packaging.requirements import Requirement
 
-from anabranch.errors import UsageError
-
 _LAUNCHER_ONLY = ("pathspec", "protobuf", "pyyaml", "uv")  # Only the launching machine needs them.
-#: The releases up to 0.14 import this package. Their launchers encode nothing, and NumPy would refuse this value.
-_WITHOUT_ML_DTYPES = "bfloat16 = object()\n"
+_VERSION = re.compile(rb'^VERSION = "([\w.+-]+)"', re.MULTILINE)
 
 
 def requirements() -> list[str]:
+    """Return the packages that Anabranch needs on a machine."""
     listed = map(Requirement, metadata.requires("anabranch") or ())
     return [
         str(requirement)
@@ -65,6 +60,7 @@ def pack(to: Path) -> str:
 
 
 def copy(folder: Path) -> None:
+    """Write this release's package into a folder, from which Python can then import it."""
     for name, data in _files():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(data)
@@ -73,47 +69,15 @@ def copy(folder: Path) -> None:
 def module_arguments(module: str) -> list[str]:
     """Return the arguments with which Python runs a module without importing from the current folder.
 
-    A project's `queue.py` or `anabranch/` would otherwise replace ours. This is `-P -m`, which Python 3.10 lacks.
-    The `-m` stays, so that the process is recognizable in `ps`.
+    A project's `queue.py` or `anabranch/` would otherwise replace ours.
     """
-    code = (
-        "import sys; sys.path[:] = filter(None, sys.path); del sys.argv[:2]; "
-        "import runpy; runpy.run_module(sys.argv[0], run_name='__main__', alter_sys=True)"
-    )
-    return ["-c", code, "-m", module]
+    return ["-P", "-m", module]
 
 
-def _read_archive(archive: Path, expected: str) -> list[tuple[str, bytes]]:
-    """Return the archive's files. A `git pull` can replace an ignored file, so they must have the record's digest."""
-    files = []
-    with suppress(tarfile.TarError), tarfile.open(archive) as opened:
-        for entry in opened:
-            content = opened.extractfile(entry) if entry.isfile() else None
-            if content is not None:
-                files.append((entry.name, content.read()))
-    if _digest_of(files) != expected:
-        raise UsageError(
-            f"{archive} is not the archive that its launch has made, so it is not run. Delete it, and this release "
-            "attaches instead"
-        )
-    return files
-
-
-def hand_over(archive: Path, expected: str, arguments: Sequence[str]) -> NoReturn:
-    """Replace this process by the archive's `anabranch`, which knows the programs that its launch has installed.
-
-    `expected` is the digest of that release.
-    """
-    files = _read_archive(archive, expected)
-    # Python would also import any other file that it found there.
-    folder = Path(tempfile.mkdtemp(prefix="release-", dir=archive.parent)).resolve()
-    for name, data in files:
-        target = (folder / name).resolve()
-        if target.is_relative_to(folder):
-            target.parent.mkdir(parents=True, exist_ok=True)
-            target.write_bytes(data)
-    if importlib.util.find_spec("ml_dtypes") is None:
-        (folder / "ml_dtypes.py").write_text(_WITHOUT_ML_DTYPES)
-    paths = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
-    command = [sys.executable, *module_arguments("anabranch"), *arguments]
-    os.execve(sys.executable, command, {**os.environ, "PYTHONPATH": paths})
+def version_in(archive: Path) -> str:
+    """Return the version of the release in a launch's archive, or "" if it cannot be read. Nothing in it is run."""
+    with suppress(OSError, KeyError, tarfile.TarError), tarfile.open(archive) as opened:
+        file = opened.extractfile("anabranch/_version.py")
+        if file is not None and (found := _VERSION.search(file.read())):
+            return found[1].decode()
+    return ""

@@ -16,7 +16,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from anabranch._util import compat
 from anabranch._util.values import list_some
 from anabranch.errors import AnabranchError, MachineFailed, UsageError
 from anabranch.hook import marks
@@ -72,6 +71,7 @@ class Removal:
             self.request.answer(text)
 
     async def _await_successor(self, leaving: list[Machine]) -> None:
+        """Wait until the job can go on without these machines. Raises `UsageError` if it has no other."""
         names = list_some(self.request.machines)
         while True:
             in_use = [machine for machine in self.machines.values() if self.pool.is_in_use(machine)]
@@ -177,7 +177,7 @@ async def _await_return(machine: Machine) -> None:
     if not machine.shell.is_connected and not (machine.is_absent and machine.waits_for_return):
         machine.reset_failure()
         with suppress(MachineFailed, TimeoutError):
-            async with compat.timeout(RETURN_S):
+            async with asyncio.timeout(RETURN_S):
                 await machine.ensure_ready(installs=False)
 
 

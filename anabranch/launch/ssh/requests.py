@@ -30,12 +30,16 @@ _ANSWERS = ".answers"
 
 
 class AttachAnswer(NamedTuple):
+    """One line of a launcher's reply to `anabranch attach`."""
+
     text: str
     status: int | None  # The last answer has the command's exit status.
 
 
 @dataclass(frozen=True)
 class AttachRequest:
+    """A request to stop the job, or to add or remove machines."""
+
     action: str
     machines: tuple[str, ...] = ()
     answers: Path | None = None  # unless the launcher's own command has asked
@@ -44,13 +48,8 @@ class AttachRequest:
     def is_removal(self) -> bool:
         return self.action in (REMOVE, REMOVE_WITH_DATA)
 
-    def as_options(self) -> list[str]:
-        listed = ",".join(self.machines)
-        if self.action == REMOVE_WITH_DATA:
-            return [f"--remove={listed}", "--delete-data"]
-        return [f"--{self.action}={listed}" if listed else f"--{self.action}"]
-
     def answer(self, text: str, status: int | None = None) -> None:
+        """Send a line to the terminal that has asked. With a `status`, that command ends."""
         if self.answers is not None:
             with suppress(OSError), self.answers.open("a", encoding="ascii") as file:  # The launcher shows it too.
                 file.write(json.dumps(AttachAnswer(text, status)) + "\n")

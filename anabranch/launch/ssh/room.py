@@ -36,6 +36,7 @@ class Staging:
         self._tops: dict[Path, Path] = {}
 
     def top_of(self, name: str) -> Path:
+        """Return the folder in which a file waits, which is on the disk of its final place."""
         folder = (self._launch_folder.root / name).parent
         if folder not in self._tops:
             self._tops[folder] = _ours_near(self._launch_folder, folder) / self._label
@@ -45,6 +46,7 @@ class Staging:
         return self.top_of(name) / Project.nested(name)
 
     def check_room(self, sizes: Mapping[str, int]) -> None:
+        """Raise `NoRoomHere` unless each disk has room for its part of these files."""
         needed: Counter[Path] = Counter()
         for name, size in sizes.items():
             needed[self.top_of(name)] += size

@@ -83,8 +83,6 @@ def _unsettled(earlier: _Launches) -> _Launches:
     for launch_folder, before in earlier:
         if before.is_given_up or not (before.can_continue or before.holds_its_place):
             continue
-        if before.format < 3 and launch_folder is not earlier[0][0]:  # Those releases let a new launch replace it.
-            continue
         if ownership.is_own(launch_folder, before) and not launch_folder.is_running(before):
             found.append((launch_folder, before))
     return found
@@ -110,8 +108,7 @@ def _changes(
     changes = [shown for name, shown in _DEFINING.items() if getattr(record, name) != getattr(before, name)]
     if not record.chooses_host and record.host_on != before.host_on and not launch_folder.has_moved_host():
         changes.append("--host-on")
-    # Format 1 listed the same packages in other files. The host still compares the scripts.
-    if before.format > 1 and record.packages.files != before.packages.files:
+    if before.are_packages_comparable and record.packages.files != before.packages.files:
         changes.append("the packages")
     now = _without_secrets(record.variables)
     then = _without_secrets(before.variables)

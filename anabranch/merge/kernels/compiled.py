@@ -127,6 +127,27 @@ def encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
     _encode(values, scales, codes, levels)
 
 
+@_compiled("f4:2", "u2:2 u2:1 u1:2")
+def encode_with_feedback(values: Array, errors: Array, scales: Array, codes: Array) -> None:
+    wanted = np.empty((_TILE, GROUP), float32)
+    levels = np.empty((_TILE, GROUP), float32)
+    for first in range(0, len(scales), _TILE):
+        groups = slice(first, first + _TILE)
+        given = values[groups].reshape(-1)
+        carried = errors[groups].reshape(-1)
+        steps = scales[groups]
+        flat = wanted.reshape(-1)
+        for i in range(len(given)):
+            flat[i] = given[i] + _widen(carried[i])
+        _encode(wanted, steps, codes[groups], levels)
+        for group in range(len(steps)):
+            step = _widen(steps[group])
+            for i in range(levels.shape[1]):
+                wanted[group, i] -= levels[group, i] * step
+        for i in range(len(carried)):
+            carried[i] = uint16(0) if _is_not_finite(flat[i]) else _narrow(flat[i])
+
+
 @_compiled("u2:1", "f4:1 u2:1 u1:2 u2:1")
 def quantize_step(old: Array, theta: Array, scales: Array, codes: Array, new: Array) -> bool:
     gaps = np.empty((_TILE, GROUP), float32)

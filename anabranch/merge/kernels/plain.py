@@ -19,6 +19,7 @@ _PAIRS = (((np.arange(256) & 15) - 8) + 1j * ((np.arange(256) >> 4) - 8)).astype
 
 
 def widened(halves: Halves, out: Float32 | None = None) -> Float32:
+    """Convert bfloat16 to float32."""
     made = np.empty(halves.shape, np.float32) if out is None else out
     bits = made.view(np.uint32)
     bits[...] = halves
@@ -65,7 +66,23 @@ def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> No
 
 
 @np.errstate(all="ignore")
+def encode_with_feedback(values: Float32, errors: Halves, scales: Halves, codes: Codes) -> None:
+    """Encode `values` plus the last rounding `errors` as int4, and replace those by the new ones.
+
+    An error that is not finite becomes 0, so that an overflow spoils no later vector.
+    """
+    wanted, levels = (scratch(np.float32, values.size, name).reshape(values.shape) for name in ("gaps", "codes"))
+    np.add(values, widened(errors, wanted), out=wanted)
+    encode(wanted, scales, codes, levels)
+    levels *= widened(scales)[:, None]
+    wanted -= levels
+    wanted[~np.isfinite(wanted)] = 0
+    narrow(wanted, errors)
+
+
+@np.errstate(all="ignore")
 def accumulate(scales: Halves, codes: Codes, coefficient: np.float32, total: Float32) -> None:
+    """Add a multiple of int4 values to `total`."""
     term = scratch(np.float32, total.size, "term").reshape(total.shape)
     decode(scales, codes, term)
     total += np.multiply(term, coefficient, out=term)

@@ -49,13 +49,14 @@ def reopen(state: State) -> Iterator[Instruction]:
 
 
 def saved(state: State, event: Saved) -> Iterator[Instruction]:
-    details = {"where": event.where, "command": event.command}
+    details: dict[str, object] = {"where": event.where, "command": event.command}
     if event.where:
         state.unsaved = ""
         yield Note(event.where, "checkpoint", details)
     else:
         state.unsaved = state.unsaved if event.command else event.reason  # An operator gets the error directly.
         state.count("troubles")
-        yield Note(f"no checkpoint was written: {event.reason}", "trouble", details)
+        cause = {"nothing_to_write": event.nothing_to_write}
+        yield Note(f"no checkpoint was written: {event.reason}", "trouble", details | cause)
     if event.last:
         yield Ended("the run is stopped")

@@ -63,6 +63,7 @@ def request(state: State, tokens: int, now: float) -> Iterator[Instruction]:
 
 
 def answered(state: State, event: Received, result: Evaluated) -> Iterator[Instruction]:
+    """Record the result of the requested evaluation, and stop the run if its patience is used up."""
     yield Consume("evaluation read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, result.incarnation, event.sender)
     asked = state.evaluating

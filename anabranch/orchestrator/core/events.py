@@ -28,7 +28,7 @@ class Offer:
     sender: str
     entry: bytes
     message: Contribution
-    length: float | None = None  # norm of its Δ, from `Fetched`
+    length: float = 0.0  # norm of its Δ, from `Fetched`
     agreement: float | None = None  # from `Fetched`
     counted: int | None = None  # capped token count; None if not capped
 
@@ -40,7 +40,7 @@ class Offer:
 
     def is_stale(self, version: int) -> bool:
         """Whether `version` supersedes this contribution's base. A pushed update can merge into any version."""
-        return self.message.base < version and not self.message.parcel
+        return self.message.base < version and not self.message.push_number
 
     def is_same(self, other: Offer) -> bool:
         return (self.sender, self.entry) == (other.sender, other.entry)
@@ -79,13 +79,15 @@ class Redefined:
 
 @dataclass(frozen=True)
 class Fetched:
-    """A contribution's payload was verified. `length` is its norm without buffers (None in old journals, which replay
-    without the norm checks). `agreement` is its cosine with recent merges, if any (`merge/agreement.py`)."""
+    """Event: a contribution's payload was verified.
+
+    `length` is its norm without buffers, and `agreement` its cosine with recent merges (`merge/agreement.py`).
+    """
 
     incarnation: int
     sender: str
     entry: bytes
-    length: float | None = None
+    length: float
     agreement: float | None = None
     twin: str | None = None  # a worker with nearly the same updates (`duplicates.py`); "": none; None: not compared
 
@@ -117,6 +119,27 @@ class MergeFinished:
     claim: Claim | None
     reason: str = ""
     unread: tuple[Unread, ...] = ()
+
+
+@dataclass(frozen=True)
+class GradientsSummed:
+    """Event: one fragment of a deal's gradients was summed and uploaded, or the `reason` says why it was not."""
+
+    deal: int
+    index: int
+    claim: Claim | None
+    reason: str = ""
+    gone: bool = False  # A payload is missing, which need not be its sender's fault.
+
+
+@dataclass(frozen=True)
+class SnapshotFetched:
+    """Event: a snapshot's weights are prepared as versions with these `digests`, or the `reason` says why not."""
+
+    deal: int
+    digests: tuple[bytes, ...]
+    reason: str = ""
+    gone: bool = False
 
 
 @dataclass(frozen=True)
@@ -156,6 +179,7 @@ class Saved:
     reason: str = ""
     command: str = ""
     last: bool = False
+    nothing_to_write: bool = False  # The run has no model yet, or no location for checkpoints.
 
 
 @dataclass(frozen=True)
@@ -214,6 +238,8 @@ Event = (
     | Fetched
     | FetchFailed
     | MergeFinished
+    | GradientsSummed
+    | SnapshotFetched
     | InitReady
     | InitFailed
     | TimerFired

@@ -3,7 +3,9 @@
 | when | which |
 | --- | --- |
 | immediately; any result returns as an event | `SetTimer`, `Fetch`, `FetchInit`, `Drop`, `Merge` |
+| likewise, in lockstep | `SumGradients`, `FetchSnapshot` |
 | in the write that stores it | `Consume`, `Book`, `Commit`, `Birth`, `NewTimeline`, `CloseBooks`, `ForgetInbox` |
+| likewise, in lockstep | `ReplaceBlob` |
 | in that write, for members to read | `Send` |
 | once it is stored | `Checkpoint`, `Ended` |
 """
@@ -15,7 +17,7 @@ from typing import Any, ClassVar, Literal
 
 from anabranch.orchestrator.core.events import Offer, TimerName
 from anabranch.orchestrator.core.ledger import Column
-from anabranch.queue.protocol.messages import Init, Message
+from anabranch.queue.protocol.messages import Claim, GradientFragment, Init, Message
 
 
 @dataclass(frozen=True)
@@ -44,10 +46,10 @@ NOT_ON_TERMINAL = LogHints(brief="")
 
 @dataclass(frozen=True)
 class Send(Instruction):
-    """Instruction to broadcast a message. With `on_tape`, it is also logged as that kind of event, with `details`."""
+    """Instruction to broadcast a message. With `logged_as`, it is also an event of that kind, with `details`."""
 
     message: Message
-    on_tape: str = ""
+    logged_as: str = ""
     details: dict[str, Any] = field(default_factory=dict)
     hints: LogHints = field(default=NO_HINTS, compare=False, repr=False)
 
@@ -110,18 +112,23 @@ class Merge(Instruction):
     share: float = 1.0  # of an unchanged loop's batch that the senders train, by which the outer step is scaled
     plain: bool = False  # as in `JobRecipe`
 
-    @property
-    def flags(self) -> list[bool | float]:
-        """The fields from `last` on, for journals and archives. Released ones have no trailing defaults."""
-        if self.plain:
-            return [self.last, self.averaged, self.share, True]
-        if self.share != 1:
-            return [self.last, self.averaged, self.share]
-        if self.averaged:
-            return [self.last, True]
-        if self.last:
-            return [True]
-        return []
+
+@dataclass(frozen=True)
+class SumGradients(Instruction):
+    """Instruction to add up one fragment of all workers' gradients. The result is `GradientsSummed`."""
+
+    deal: int
+    index: int
+    parts: tuple[GradientFragment, ...]  # in the order of the batch
+
+
+@dataclass(frozen=True)
+class FetchSnapshot(Instruction):
+    """Instruction to prepare published weights as the versions of `rounds`. The result is `SnapshotFetched`."""
+
+    deal: int
+    weights: Claim
+    rounds: tuple[int, ...]  # for each fragment
 
 
 # --- in the write -----------------------------------------------------------------------------------------
@@ -152,6 +159,14 @@ class Commit(Instruction):
     round: int
     fragment: int
     version: int
+
+
+@dataclass(frozen=True)
+class ReplaceBlob(Instruction):
+    """Instruction to keep a worker's `new` payload for good, and to delete the `old` one."""
+
+    old: Claim | None
+    new: Claim | None
 
 
 @dataclass(frozen=True)
@@ -211,4 +226,4 @@ class Ended(Instruction):
     """Tells the synchronizer that the run is stopped, and that its last checkpoint is written or cannot be."""
 
 
-AT_ONCE = (SetTimer, Fetch, FetchInit, Drop, Merge)
+AT_ONCE = (SetTimer, Fetch, FetchInit, Drop, Merge, SumGradients, FetchSnapshot)

@@ -48,6 +48,7 @@ def imbalance(account: Account, fragment: int, processed: int, discarded: int, p
 
 
 def weighted(figures: Sequence[int], sizes: Sequence[int]) -> float:
+    """Return the parameter-weighted mean over fragments."""
     total = sum(sizes)
     if not total:
         return 0.0

@@ -60,7 +60,7 @@ def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instru
     if message.key == "rounds.quorum" and quorum != "all" and quorum > live:
         reason += f"; only {count_text(live, 'live worker')}: no round opens until there are {quorum}"
     if message.key in SCHEDULE and (deaf := _own_schedule(state)):
-        reason += f"; no effect on {several(deaf)}: custom training loops and older releases keep their own schedule"
+        reason += f"; no effect on {several(deaf)}: custom training loops keep their own schedule"
     yield Send(reason, Setting(key=message.key, value=message.value), "set", {"command": message.id})
     if message.key.startswith("rounds.grace"):
         yield from closing.change_grace(state, now)
@@ -119,6 +119,7 @@ def _admit(state: State, message: Command, by: str) -> Iterator[Instruction]:
 
 
 def _nobody(state: State, message: Command) -> Note:
+    """Refuse a command for a member that does not exist, and name those that do."""
     live = [member.name for member in state.members.values() if member.live]
     aside = {member.name for member in state.members.values() if member.standing.aside}
     names = sorted({*state.dropped, *state.doubted, *aside} if message.action == "admit" else live)

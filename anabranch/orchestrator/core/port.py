@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from anabranch.orchestrator.core import ending, evaluations, events, operators, ranges, timelines
 from anabranch.orchestrator.core.instructions import AT_ONCE, Consume, Instruction, Note, SetTimer
 from anabranch.orchestrator.core.job import facts, head_start, lifecycle, scores
+from anabranch.orchestrator.core.lockstep import steps
 from anabranch.orchestrator.core.members import (
     agreement,
     deferral,
@@ -59,8 +60,8 @@ class Decisions:
 class Core:
     """The state machine that makes a run's decisions. Its driver repeats `step`, `take` and `stored`, as above.
 
-    It has no rules of its own: `_dispatch` passes each event to a function in `rounds/`, `members/` or `job/`, which
-    changes the `State` and yields instructions.
+    It has no rules of its own: `_dispatch` passes each event to a function in `rounds/`, `members/`, `job/` or
+    `lockstep/`, which changes the `State` and yields instructions.
     """
 
     def __init__(self, state: State) -> None:
@@ -135,6 +136,10 @@ class Core:
                 yield from closing.merged(state, event, now)
                 yield from operators.later_interval(state)
                 yield from inner_steps.adapt(state, now)
+            case events.GradientsSummed():
+                yield from steps.summed(state, event, now)
+            case events.SnapshotFetched():
+                yield from steps.snapshot_fetched(state, event, now)
             case events.TimerFired():
                 yield from self._timer(event, now)
             case events.Planned():
@@ -176,6 +181,8 @@ class Core:
                 yield from judgement.offered(state, event, message)
             case messages.Decline():
                 yield from judgement.declined(state, event, message, now)
+            case messages.Ready() | messages.GradientFragment() | messages.StepReport() | messages.Published():
+                yield from steps.received(state, event, message, now)
             case messages.Register() if message.name == event.sender:
                 yield from joining.join(state, event, message, now)
             case messages.Farewell():
@@ -217,6 +224,7 @@ class Core:
         if state.stopped and event.fresh:  # Starting a synchronizer resumes a stopped run.
             state.stopped = False
             yield Note("the stopped run is resumed", "continued")
+        yield from joining.refuse_other_releases(state)
         yield from leaving.ask_for_init(state)  # The worker that the previous leader asked may have left.
         yield SetTimer("sweep", "sweep", self._sweep_s)
         for round_ in state.rounds.values():

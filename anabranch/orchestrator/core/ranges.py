@@ -21,15 +21,17 @@ from anabranch.orchestrator.core import ending, evaluations
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Send
 from anabranch.orchestrator.core.job import head_start, progress
+from anabranch.orchestrator.core.lockstep import fallback
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, State
-from anabranch.queue.protocol.messages import Farewell, Lease, Leases, RangeProgress, RangeRequest
+from anabranch.queue.protocol.messages import ANY_DATASET, Farewell, Lease, Leases, RangeProgress, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
 MIN_ITEMS = 16  # the smallest automatic range size
 MAX_ITEMS = 65_536  # the largest
-READING = 2  # It rises with each release that may read the same files differently.
+READING = 3  # It rises with each release that may read the same files differently.
 MAX_WANTED = 64  # ranges per message (`messages.Leased`)
+FINGERPRINT_DIGITS = 12  # that a refused worker learns
 MIN_RANGES = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
 
@@ -58,11 +60,18 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
     if may_change and not any(other.leases for other in state.members.values()):
         yield from _switch_dataset(state, state.data, request)
     data = state.data
-    reason = _refusal(state, data, request)
+    reason = _other_kind(state, data, request)
+    run_fingerprint = ""
+    if not reason and (reason := _other_dataset(state, data, request)):
+        run_fingerprint = data.fingerprint[:FINGERPRINT_DIGITS]
     if reason:
-        message = Leases(incarnation=member.incarnation, timeline=state.timeline, refused=reason)
+        message = Leases(
+            incarnation=member.incarnation, timeline=state.timeline, refused=reason, run_fingerprint=run_fingerprint
+        )
         yield Send(f"{member.name}: {reason}", message)
         return
+    if request.recipe is not None and not request.recipe.lockstep:
+        fallback.request(state, request.recipe.method_reason or "a worker has begun with them")
     if not member.shares_data and not request.own_data:
         member.shares_data = True
         state.changed.add(member.incarnation)
@@ -72,8 +81,8 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
     yield from _grant(state, member, unseen, answer=True)
 
 
-def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:
-    """Return why the requester cannot take this queue's ranges, or ""."""
+def _other_kind(state: State, data: DataQueue, request: RangeRequest) -> str:
+    """Return the reason for a refusal if the requester has another kind of training than the run, or ""."""
     from_script = request.recipe is not None and request.recipe.is_of_a_script
     if from_script != data.in_order:
         if data.in_order:
@@ -87,16 +96,28 @@ def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:
         and request.recipe.is_unchanged_loop != state.job.recipe.is_unchanged_loop
     ):
         return "either this script or the job's is an unchanged loop: start a new run (`anabranch up --dir NEW`)"
+    return ""
+
+
+def _other_dataset(state: State, data: DataQueue, request: RangeRequest) -> str:
+    """Return the reason for a refusal if the requester has another dataset than the run, or ""."""
     if state.job is not None:
         items = state.job.dataset_items
     else:
         items = data.items
-    if (items, data.fingerprint) == (request.items, request.fingerprint) or (from_script and request.own_data):
+    if (items, data.fingerprint) == (request.items, request.fingerprint) or (data.in_order and request.own_data):
         return ""
     return (
-        f"the dataset has {request.items:,} items (fingerprint {request.fingerprint[:12]}), the run's has "
-        f"{items:,} ({data.fingerprint[:12]}): every worker needs the same copy, or data of its own (--own-data)"
+        f"the dataset has {request.items:,} items{_shown(request.fingerprint, 'fingerprint ')}, the run's has "
+        f"{items:,}{_shown(data.fingerprint)}: every worker needs the same copy, or data of its own (--own-data)"
     )
+
+
+def _shown(fingerprint: str, label: str = "") -> str:
+    """Format a fingerprint for a message, unless it is a script's placeholder, which would mean nothing to a user."""
+    if fingerprint == ANY_DATASET:
+        return ""
+    return f" ({label}{fingerprint[:FINGERPRINT_DIGITS]})"
 
 
 def _is_another(data: DataQueue, message: RangeRequest) -> bool:

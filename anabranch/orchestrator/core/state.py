@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 from functools import cached_property, lru_cache
 from statistics import median
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from pydantic import PlainSerializer
 
@@ -17,6 +17,7 @@ from anabranch.orchestrator.core.job.earned_stride import Stability
 from anabranch.orchestrator.core.job.pause_forecast import PauseForecast
 from anabranch.orchestrator.core.job.plan import JobPlan
 from anabranch.orchestrator.core.ledger import Account
+from anabranch.orchestrator.core.lockstep.records import Exchange, Lockstep
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
 from anabranch.orchestrator.core.rounds.sync_cost import SyncCost
@@ -30,16 +31,11 @@ HELDOUT_KEPT = 400
 COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
 
-#: Revision of the decision rules. The journals of earlier ones are replayed by a frozen copy of their core.
-REVISION = 19
-
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(lambda number: str(number))]  # may pass msgpack's 64 bits
 
-T = TypeVar("T")
 
-
-def keep(items: list[T], item: T, most: int) -> None:
+def keep[T](items: list[T], item: T, most: int) -> None:
     items.append(item)
     del items[:-most]
 
@@ -103,6 +99,7 @@ class JobState:
     inner_steps: int = 0  # an H below the run's (`rounds/short_interval.py`); 0: none
     spares: dict[int, int] = field(default_factory=dict)  # their last items per step
     stability: Stability | None = None  # `job/strides.py`; None for a task, and for a job that keeps earlier rules
+    lockstep: Lockstep | None = None  # None: its workers make local steps
 
 
 @dataclass
@@ -224,9 +221,7 @@ class Member:
     known: list[tuple[int, int]] = field(default_factory=list)  # newest (processed, discarded) per fragment
     fetching: dict[bytes, Offer] = field(default_factory=dict)  # by entry: payloads that are being verified
     outcomes: dict[int, list[messages.Outcome]] = field(default_factory=dict)  # answers' outcomes, by fragment
-    parcels: dict[int, list[messages.Outcome]] = field(
-        default_factory=dict
-    )  # pushed updates' outcomes, numbered separately
+    parcels: dict[int, list[messages.Outcome]] = field(default_factory=dict)  # the same for pushed updates
     outcome_read: dict[int, int] = field(default_factory=dict)  # fragment: broadcast number of its last outcome
     imbalances: dict[int, int] = field(default_factory=dict)  # fragment: ledger mismatch last noted
     last_round: int = 0  # last merged round it took part in
@@ -363,8 +358,8 @@ class Member:
         self.known = [(0, 0)] * fragments
 
     def remember(self, verdict: messages.Verdict) -> None:
-        known = self.parcels if verdict.parcel else self.outcomes
-        outcome = (verdict.parcel or verdict.base, verdict.applied, verdict.tokens)
+        known = self.parcels if verdict.push_number else self.outcomes
+        outcome = (verdict.push_number or verdict.base, verdict.applied, verdict.tokens)
         keep(known.setdefault(verdict.fragment, []), outcome, messages.OUTCOMES_KEPT)
 
     def outcome(self, message: messages.Contribution) -> messages.Outcome | None:
@@ -376,9 +371,10 @@ class Member:
         return len(known) == messages.OUTCOMES_KEPT and message.number < min(outcome[0] for outcome in known)
 
     def _known(self, message: messages.Contribution) -> list[messages.Outcome]:
-        return (self.parcels if message.parcel else self.outcomes).get(message.fragment, [])
+        return (self.parcels if message.push_number else self.outcomes).get(message.fragment, [])
 
     def learn(self, fragment: int, processed: int, discarded: int) -> None:
+        """Update one fragment's cumulative counters."""
         old = self.known[fragment]
         if processed > old[0] or discarded > old[1]:
             self.known[fragment] = (max(old[0], processed), max(old[1], discarded))
@@ -551,7 +547,6 @@ class State:
 
     spec: RunSpec
     nonce: str  # identifies this leader and names the timelines that it starts
-    revision: int = REVISION
     timeline: str = ""
     layout_hash: str | None = None
     fragments: list[FragmentState] = field(default_factory=list)
@@ -582,6 +577,7 @@ class State:
     unsaved: str = ""  # why the last checkpoint was not written; "": it was
     draining: bool = False  # this synchronizer is about to end: no round opens
     applied_parameter_tokens: Huge = 0  # Σ tokens applied × parameters of the fragment
+    summed_parameter_tokens: Huge = 0  # those of them that were trained in lockstep, which no ledger has
     counts: dict[str, int] = field(default_factory=dict)  # rounds by how they closed, and mismatches
     heldout: list[tuple[int, float]] = field(default_factory=list)  # global tokens, nats/token
     scores: Scores = field(default_factory=Scores)
@@ -600,6 +596,7 @@ class State:
     wants_plan: bool = False  # The driver must step a `Planned` next.
     ready: set[int] = field(default_factory=set)  # the job's workers that could train now
     slicing: Slicing = field(default_factory=Slicing)
+    exchange: Exchange = field(default_factory=Exchange)  # of a job in lockstep
     job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted
@@ -611,8 +608,17 @@ class State:
         return bool(self.fragments)
 
     @property
-    def may_open_rounds(self) -> bool:
+    def is_running(self) -> bool:
+        """Whether the model may advance."""
         return self.initialized and not (self.paused or self.stopped or self.full or self.draining)
+
+    @property
+    def lockstep(self) -> Lockstep | None:
+        return None if self.job is None else self.job.lockstep
+
+    @property
+    def may_open_rounds(self) -> bool:
+        return self.is_running and self.lockstep is None
 
     @property
     def pacing(self) -> RoundsSpec:
@@ -661,10 +667,12 @@ class State:
 
     @property
     def merges(self) -> int:
+        """The number of merged rounds, of all fragments."""
         return self.counts.get("all arrived", 0) + self.counts.get("grace expired", 0)
 
     @property
     def tokens(self) -> int:
+        """The run's merged tokens, as a mean over the fragments that is weighted by their parameters."""
         total = sum(self.sizes)
         if not total:
             return 0

@@ -14,10 +14,11 @@ import msgpack
 
 from anabranch._util.adapters import adapter_for
 from anabranch.errors import MalformedMessage, SpecError
-from anabranch.orchestrator.core.ledger import COLUMNS, Account, weighted
-from anabranch.orchestrator.core.state import DEPARTED_KEPT, OTHERS, Earlier, Member, State
+from anabranch.orchestrator.core.ledger import COLUMNS, Account
+from anabranch.orchestrator.core.migration import migrate
+from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import unpack
-from anabranch.spec import RunSpec, parse_stored
+from anabranch.spec import RunSpec, parse_spec
 
 _DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError, SpecError)
 _STATE = adapter_for(State)
@@ -27,7 +28,6 @@ _MEMBER = adapter_for(Member)
 STATE_NOT_STORED = {
     "spec": "stored in the key `spec`",
     "nonce": "each leader has its own",
-    "revision": "each leader decides by the rules of its release",
     "members": "stored as separate records",
     "init_given": "set by `Started`",
     "init_requests": "workers repeat their offers, and are asked again",
@@ -41,6 +41,7 @@ STATE_NOT_STORED = {
     "unmerged_since": "the timeout restarts with the new leader",
     **dict.fromkeys(("plan", "wants_plan", "ready"), "the new leader plans at its first sweep"),
     "slicing": "the timeouts restart with the new leader",
+    "exchange": "the step is dealt again, once the workers have said where they are",
     "failure": "set by the next failed round",
     "unsaved": "set by the next failed checkpoint",
     "evaluating": "the next checkpoint is evaluated",
@@ -110,13 +111,7 @@ def core_values(state: State, now: float) -> dict[str, Any]:
 
 
 def member_values(member: Member, now: float) -> dict[str, Any]:
-    values = _MEMBER.dump_python(member, exclude=set(MEMBER_NOT_STORED))
-    for name, message in (("register", member.register), ("report", member.report)):
-        if message:
-            for field in message.since:
-                if not values[name][field]:
-                    del values[name][field]  # An older leader that takes over refuses fields of later schemas.
-    return {"now": now, "member": values}
+    return {"now": now, "member": _MEMBER.dump_python(member, exclude=set(MEMBER_NOT_STORED))}
 
 
 def core_record(state: State, now: float) -> bytes:
@@ -146,34 +141,22 @@ def restore(
     `broadcast` is the number of the last entry, which follows every stored outcome."""
     try:
         held = unpack(record)
+        held_members = [unpack(data) for data in members]
+        migrate(held["state"], [one["member"] for one in held_members])
         ago = now - held["now"]
         plain = {**held["state"], "spec": spec, "nonce": nonce}
         plain["rounds"] = {n: {**r, "opened_at": r["opened_at"] + ago} for n, r in plain["rounds"].items()}
-        plain["departed"] = [{**d, "seen_at": d.get("seen_at", 0.0) + ago} for d in plain["departed"]]
+        plain["departed"] = [{**d, "seen_at": d["seen_at"] + ago} for d in plain["departed"]]
         state = _STATE.validate_python(plain)
-        for data in members:
-            member = _restore_member(unpack(data), accounts, len(state.fragments), broadcast, now)
+        for one in held_members:
+            member = _restore_member(one, accounts, len(state.fragments), broadcast, now)
             state.members[member.incarnation] = member
-        if "earlier" not in held["state"]:
-            _add_up_earlier(state)
         _check(state)
         state.rounds = {n: r for n, r in state.rounds.items() if state.fragments[r.fragment].version == r.base}
     except _DAMAGE as error:
         message = f"{type(error).__name__} {' '.join(str(error).split()):.200}"
         raise MalformedMessage(f"the stored state is damaged: {message}") from None
     return state
-
-
-def _add_up_earlier(state: State) -> None:
-    """Reconstruct `earlier`, which older releases did not store, from the ledger totals."""
-    if len(state.departed) < DEPARTED_KEPT or not state.departed_books:
-        return
-    found = Earlier()
-    for index, column in enumerate(COLUMNS):
-        booked = weighted([row[index] for row in state.departed_books], state.sizes)
-        setattr(found, column, max(0.0, booked - sum(getattr(final, column) for final in state.departed)))
-    found.processed = found.applied + found.rejected + found.lost
-    state.earlier[OTHERS] = found
 
 
 def _check(state: State) -> None:
@@ -202,9 +185,6 @@ def _restore_member(
     plain["seen_at"] += now - held["now"]
     account = accounts.get(plain["incarnation"]) or Account.empty(fragments)
     member = _MEMBER.validate_python({**plain, "account": account, "joined_at": now})
-    if "shares_data" not in plain:  # Releases before 0.3.0 did not store it.
-        member.shares_data = bool(member.leases or member.wants)
-        member.standing.shared = member.standing.aside and member.shares_data
     member.outcome_read = dict.fromkeys([*member.outcomes, *member.parcels], broadcast)
     return member
 
@@ -218,6 +198,6 @@ def image(state: State) -> bytes:
 def from_image(data: bytes) -> State:
     held = unpack(data)
     try:
-        return _STATE.validate_python({"revision": 1, **held["state"], "spec": parse_stored(held["spec"])})
+        return _STATE.validate_python({**held["state"], "spec": parse_spec(held["spec"])})
     except _DAMAGE as error:
         raise MalformedMessage(f"the image is damaged: {error!s:.200}") from None

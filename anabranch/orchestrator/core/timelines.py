@@ -26,6 +26,7 @@ JUMP = 1_000_000
 
 
 def begin(state: State, reason: str) -> Iterator[Instruction]:
+    """Begin a new timeline. Its numbers jump, so that none can be mistaken for one of the lost history."""
     number = number_of(state.timeline) + 1
     for round_ in list(state.rounds.values()):
         yield from abandon(state, round_, "a new timeline began")

@@ -7,7 +7,6 @@ import logging
 from contextlib import suppress
 from functools import partial
 
-from anabranch._util import compat
 from anabranch.errors import ServerError
 from anabranch.orchestrator.context import Context
 from anabranch.queue.client.access import UsersNotManaged, end_expired
@@ -37,6 +36,6 @@ async def end_expired_invitations(context: Context) -> None:
             log.info("the invitation of %s has expired", invitation.name)
         for other in others:
             with suppress(ServerError, *STALL):  # This node holds only payloads, so its outage is tolerated.
-                async with compat.timeout(REPLY_S):
+                async with asyncio.timeout(REPLY_S):
                     await end_expired(other, run)
         await asyncio.sleep(LOOK_EVERY_S)

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from anabranch._util import compat
 from anabranch.errors import ServerError
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Troubled
@@ -54,7 +53,7 @@ class PayloadQuotas:
         while True:
             for redis in self._servers:
                 with suppress(ServerError, *STALL):  # Other tasks report server errors.
-                    async with compat.timeout(REPLY_S):
+                    async with asyncio.timeout(REPLY_S):
                         await self._look(redis)
             looks += 1
             if looks * LOOK_EVERY_S >= FORGIVEN_S:

@@ -18,7 +18,6 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from anabranch._util import compat
 from anabranch.errors import AnabranchError, CommandRefused
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.rounds.opening import FULL_MEMORY_SHARE, RESUME_MEMORY_SHARE
@@ -106,7 +105,7 @@ class PayloadSlots:
         while True:
             began = time.monotonic()
             with suppress(AnabranchError, *STALL):  # Other tasks report server errors.
-                async with compat.timeout(REPLY_S):
+                async with asyncio.timeout(REPLY_S):
                     info = await _info(self._context.redis)
                 replicas = [int(replica["offset"]) for replica in info.values() if _may_take_over(replica)]
                 if not replicas or min(replicas) >= offset:
@@ -127,7 +126,7 @@ class PayloadSlots:
         try:
             while True:
                 try:
-                    async with compat.timeout(QUIET_S):
+                    async with asyncio.timeout(QUIET_S):
                         info = await _info(redis)
                 except (AnabranchError, *STALL):
                     where = node or "a node of the cluster"
@@ -187,7 +186,7 @@ class PayloadSlots:
         keys = self._context.keys
         redis = at_slot(self._context.redis, slot)
         ends = [(name, int(payload.ttl_s * 1000)) for payload in released for name in chunk_keys(keys, payload.claim)]
-        async with compat.timeout(REPLY_S):
+        async with asyncio.timeout(REPLY_S):
             await at_once(redis, [("PEXPIRE", name, ms) if ms else ("UNLINK", name) for name, ms in ends])
         done = {payload.claim.id for payload in released}
         self._context.writer.released = [
@@ -223,7 +222,7 @@ class PayloadSlots:
                     writer.released.append(Released(claim, ttl_s, time.monotonic()))
 
     async def _bounded(self, claim: Claim) -> None:
-        async with compat.timeout(REPLY_S):
+        async with asyncio.timeout(REPLY_S):
             await self._context.writer.keep(claim)
 
     async def _sweep(self, slot: int) -> None:

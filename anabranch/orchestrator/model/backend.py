@@ -113,6 +113,7 @@ class LocalBackend(MergeBackend):
         self.buffered.clear()
 
     async def fetch(self, fragment: Fragment, offer: Offer) -> Fetched:
+        """Download and verify a contribution, and keep it for its merge. Raises `UnusablePayload`."""
         claim = offer.message.claim
         codec = self.spec.workers.codec
         exact = fragment.exact
@@ -156,6 +157,7 @@ class LocalBackend(MergeBackend):
         self.buffered = {key: held for key, held in self.buffered.items() if not unwanted(held.offer)}
 
     async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
+        """Compute and upload a fragment's next version, or return the reason why there is none."""
         fragment = model.layout.fragments[order.fragment]
         before = list(model.versions)
         old = await self.store.with_tensors(fragment, before[order.fragment])
@@ -166,7 +168,7 @@ class LocalBackend(MergeBackend):
                 4 * fragment.buffer_size * len(parts), self._restate_buffers, fragment, old.theta, order, parts
             )
         weights = [weight for _, weight in order.parts]
-        bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
+        bounded = [offer.message.push_number > 0 for offer, _ in order.parts]
 
         merger = merger_for(self.spec, model.description)
         advance = partial(
@@ -203,7 +205,7 @@ class LocalBackend(MergeBackend):
 
     def _restate_buffers(self, fragment: Fragment, theta: Float32, order: Merge, parts: list[Verified]) -> None:
         """Replace the buffers that cannot count as sent, also for the archive, whose replay then needs no history."""
-        bases = [offer.message.base if offer.message.parcel else None for offer, _ in order.parts]
+        bases = [offer.message.base if offer.message.push_number else None for offer, _ in order.parts]
         deltas = [part.delta for part in parts]
         weights = [weight for _, weight in order.parts]
         restated = self._histories[fragment.index].restate(fragment, order.base, theta, deltas, weights, bases)

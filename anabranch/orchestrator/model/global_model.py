@@ -18,6 +18,7 @@ from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.model import initial
 from anabranch.orchestrator.model.backend import LocalBackend, MergeBackend
+from anabranch.orchestrator.model.gradient_sums import GradientSums
 from anabranch.orchestrator.model.remote.backend import RemoteBackend
 from anabranch.orchestrator.model.remote.roster import Roster
 from anabranch.orchestrator.model.version import ModelVersions, Version
@@ -54,6 +55,7 @@ class GlobalModel:
     def __post_init__(self) -> None:
         self.local = LocalBackend(self.spec, self.blobs, self.archive)
         self.store = self.local.store
+        self.gradient_sums = GradientSums(self.local)
         self._backend: MergeBackend = self.local
         if self.roster is not None and self.archive is None:  # An archive needs the tensors in this process.
             self._backend = RemoteBackend(self.roster, self.local)
@@ -65,6 +67,7 @@ class GlobalModel:
     def close(self) -> None:
         """Free the tensors now. A term's objects form reference cycles, which Python may collect much later."""
         self.local.close()
+        self.gradient_sums.residuals.clear()
         self.versions = []
         self.uncommitted = None
         self.prepared.clear()
@@ -106,10 +109,20 @@ class GlobalModel:
         return [version for version in found if version is not None]
 
     async def take_init(self, offer: messages.Init) -> ModelVersions:
+        """Verify a worker's initial model and upload it as the synchronizer's own."""
         model = await initial.from_worker(self.store, offer)
         return model._replace(versions=await self.upload_all(model.versions))
 
+    async def take_snapshot(self, listing: Claim) -> list[Version]:
+        """Verify the weights that a job in lockstep has published, and upload them as the synchronizer's own."""
+        versions, claims = await initial.listed_fragments(self.store, self._layout(), listing)
+        for claim in (*claims, listing):
+            if claim.owner == listing.owner:
+                await self.blobs.delete(claim)
+        return await self.upload_all(versions)
+
     async def take_file(self, path: Path) -> ModelVersions:
+        """Verify and upload the initial model from `--init`."""
         model = await initial.from_file(self.spec, path)
         return model._replace(versions=await self.upload_all(model.versions))
 

@@ -37,6 +37,7 @@ _FILE_DTYPES = {
 
 
 async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersions:
+    """Download a worker's initial model, and check that its layout is the one that the run's settings give."""
     wire = messages.unpack(bytes(await store.blobs.get(offer.layout, LAYOUT_LIMIT_BYTES)))
     layout = Layout.from_wire(wire)
     expected = layout_for(
@@ -49,14 +50,7 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
     )
     if expected.hash != layout.hash:
         raise LayoutMismatch(expected.first_difference(layout) or "its tensors are in a different order")
-    claims = messages.read_claims(
-        bytes(await store.blobs.get(offer.fragments, LAYOUT_LIMIT_BYTES)), "initial fragments"
-    )
-    if len(claims) != len(layout.fragments):
-        raise MalformedMessage(f"{len(claims)} fragments sent, {len(layout.fragments)} expected")
-    versions = []
-    for fragment, claim in zip(layout.fragments, claims, strict=True):
-        versions.append(await _verified(fragment, await _downloaded(store, fragment, claim)))
+    versions, claims = await listed_fragments(store, layout, offer.fragments)
     described = {}
     if offer.description:
         described = messages.unpack(bytes(await store.blobs.get(offer.description, messages.DESCRIPTION_LIMIT)))
@@ -67,6 +61,19 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
         for claim in claims:
             await store.blobs.delete(claim)
     return ModelVersions(layout, versions, described)
+
+
+async def listed_fragments(
+    store: VersionStore, layout: Layout, listing: messages.Claim
+) -> tuple[list[Version], list[messages.Claim]]:
+    """Download and verify a whole model. Returns its fragments, and the references that the `listing` holds."""
+    claims = messages.read_claims(bytes(await store.blobs.get(listing, LAYOUT_LIMIT_BYTES)), "a model's fragments")
+    if len(claims) != len(layout.fragments):
+        raise MalformedMessage(f"{len(claims)} fragments sent, {len(layout.fragments)} expected")
+    versions = []
+    for fragment, claim in zip(layout.fragments, claims, strict=True):
+        versions.append(await _verified(fragment, await _downloaded(store, fragment, claim)))
+    return versions, claims
 
 
 async def _downloaded(store: VersionStore, fragment: Fragment, claim: messages.Claim) -> Float32:

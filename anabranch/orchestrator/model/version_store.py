@@ -82,6 +82,7 @@ class VersionStore:
         return await self.download(fragment, version.claims)
 
     async def download(self, fragment: Fragment, claims: dict[Part, Claim]) -> Version:
+        """Download a version's stored parts, and put its float32 weights together."""
         worker_weights = None
         if "rest" in claims:
             limit = encoded_bytes("fp32", fragment.size)

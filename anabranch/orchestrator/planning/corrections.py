@@ -37,6 +37,7 @@ class Corrections:
         self._inner_steps = 0
 
     def observe(self, state: State, job: JobState, cost: PlanCost, forecast: PlanForecast) -> None:
+        """Compare the times that one of the workers has reported with the plan's forecast for them."""
         shares = cost.candidate.shares
         if len(shares) > 1:
             self._observe_merges(state, cost)

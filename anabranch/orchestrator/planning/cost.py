@@ -101,6 +101,7 @@ class PlanCost:
         return int(min(batches, shares.longest_lead(self._job)))
 
     def forecast(self, inner_steps: int) -> PlanForecast:
+        """Predict the candidate's seconds by cause, and its drift, with this sync interval."""
         job = self._job
         step_s = min(self.steps_s)
         shortest_stride = max(1.0, self.oversize * stride.cautious_discount(job, self.oversize))

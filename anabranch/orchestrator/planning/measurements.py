@@ -52,6 +52,7 @@ class Measurements:
         self._knows_length = False
 
     def observe(self, state: State, job: JobState, passed_s: float) -> None:
+        """Update the estimates of the links, the speeds and the evaluations from the workers' latest reports."""
         fleet = progress.workers(state)
         self.speeds = {number: speed for number, speed in self.speeds.items() if number in fleet}
         self._links.observe(
@@ -136,10 +137,12 @@ class Measurements:
         done = job.done / recipe.batch
         steps = recipe.steps - recipe.start
         steps_left = recipe.steps - done
+        evident_steps_left = math.inf
         if recipe.is_unchanged_loop:
             batches, batches_left = self._length(paces, done)
             steps = max(ASSUMED_STEPS, int(batches / accumulation))
             steps_left = batches_left / accumulation
+            evident_steps_left = (batches - done) / accumulation
         times = max(filter(None, map(times_of, members)), key=lambda times: times.elapsed_s, default=None)
         has_paused = times is not None and times.script_s > 0
         allows_spares = state.allows_spares
@@ -150,6 +153,7 @@ class Measurements:
             recipe=recipe,
             steps=max(1, steps),
             steps_left=steps_left,
+            evident_steps_left=evident_steps_left,
             accumulation=accumulation,
             pause_batches=max(1, times.pause_batches) if times and (has_paused or paces) else 0,
             has_paused=has_paused,

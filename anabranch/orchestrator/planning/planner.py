@@ -10,6 +10,7 @@ from anabranch.orchestrator.core.state import JobState, State
 from anabranch.orchestrator.planning import network, reasons, search, stride
 from anabranch.orchestrator.planning.corrections import WINDOW_S
 from anabranch.orchestrator.planning.cost import CandidatePlan, PlanCost, PlanForecast
+from anabranch.orchestrator.planning.lockstep_planner import LockstepPlanner
 from anabranch.orchestrator.planning.measurements import Measurements
 from anabranch.orchestrator.planning.situation import MARGIN, NEGLIGIBLE, TOLERANCE, Situation
 from anabranch.orchestrator.planning.switching import PlanSwitch
@@ -22,6 +23,7 @@ class Planner:
 
     def __init__(self) -> None:
         self._of_job: _JobPlanner | None = None
+        self._of_lockstep: LockstepPlanner | None = None
 
     def step(self, core: Core, event: Event, now: float) -> None:
         core.step(event, now)
@@ -30,6 +32,10 @@ class Planner:
 
     def plan(self, state: State, now: float) -> Planned:
         assert state.job is not None
+        if state.lockstep is not None:
+            if self._of_lockstep is None or self._of_lockstep.record is not state.lockstep:
+                self._of_lockstep = LockstepPlanner(state, state.job, state.lockstep, now)
+            return self._of_lockstep.plan(now)
         if self._of_job is None or self._of_job.job is not state.job:
             self._of_job = _JobPlanner(state, state.job, now)
         return self._of_job.plan(now)
@@ -51,6 +57,7 @@ class _JobPlanner:
         self._has_retired = False
 
     def plan(self, now: float) -> Planned:
+        """Update the measurements, repair or improve the present plan, and return it as an event for the core."""
         state = self._state
         switch = self._switch
         if self.job.spares and now - self._began_at > self._retry_s:

@@ -15,6 +15,7 @@ from anabranch.orchestrator.planning.situation import TOLERANCE, Situation
 def of_change(
     state: State, situation: Situation, old: CandidatePlan, new: CandidatePlan
 ) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the text of each note."""
     gone = (old.shares.keys() - new.shares.keys()) & situation.workers.keys()
     if old.mode != "parts" and (hung := gone - state.ready):
         yield "spares", f"the others take over the {old.mode} of {_names(state, hung)}, which makes no steps"
@@ -70,6 +71,11 @@ def _of_spares(state: State, situation: Situation, old: CandidatePlan, retired: 
         cause = causes[max(causes, key=together.seconds.__getitem__)]
     remedy = "To train on all of them: anabranch set URL job.spares=false"
     return "spares", f"kept as a spare, because {why}: {_names(state, retired)}. {cause}. {remedy}"
+
+
+def of_lockstep_spares(state: State, retired: Collection[int]) -> tuple[str, str]:
+    remedy = "To train on all of them: anabranch set URL job.spares=false"
+    return "spares", f"kept as a spare, because every step would wait for it: {_names(state, retired)}. {remedy}"
 
 
 def _names(state: State, numbers: Collection[int]) -> str:

@@ -17,7 +17,7 @@ MIN_GAIN_OF_STRIDES = 1.04  # Small parts keep the script's steps, so larger one
 
 def best_plan(situation: Situation, kept: Collection[int] = ()) -> PlanForecast | None:
     """Return None if nobody can train. The workers that are `kept` train in any case."""
-    groups = dict.fromkeys(frozenset([*kept, *group]) for group in _groups(situation))
+    groups = dict.fromkeys(frozenset([*kept, *group]) for group in groups_of(situation))
     found = [forecast for group in groups for forecast in forecasts(situation, group)]
     if not situation.job.allows_spares:
         most = max((len(forecast.candidate.shares) for forecast in found), default=0)
@@ -31,7 +31,7 @@ def rank(forecast: PlanForecast) -> tuple[float, float]:
     return max(1.0, forecast.drift), preference * forecast.batch_s
 
 
-def _groups(situation: Situation) -> Iterator[list[int]]:
+def groups_of(situation: Situation) -> Iterator[list[int]]:
     """Yield the fastest few workers, among all and among those with better links. Earlier ones win a tie."""
     workers = {number: worker for number, worker in situation.workers.items() if worker.can_train}
     by_speed = sorted(workers, key=lambda number: workers[number].batch_s)

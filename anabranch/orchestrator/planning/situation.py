@@ -47,6 +47,7 @@ class TrainingProfile:
     min_inner_steps: int = 1
     allows_spares: bool = True
     exact_epochs: bool = False
+    evident_steps_left: float = math.inf  # of a loop: those that it has revealed, or as many as it has made
 
     @property
     def may_be_fragile(self) -> bool:

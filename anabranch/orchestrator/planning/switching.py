@@ -82,6 +82,7 @@ class PlanSwitch:
         return bool(job.gradients.rate_headroom) or TOLERANCE * next(search.forecasts(situation, group)).drift > 1
 
     def improve(self, situation: Situation, passed_s: float) -> None:
+        """Change the workers or their shares once the present plan has lost as much time as that change costs."""
         assert self.current is not None
         plan = self.current
         current = search.with_best_interval(situation, plan)

@@ -2,14 +2,13 @@
 
 `anabranch replay merges RUN` recomputes it and reports the first version whose bits differ. Frames of a segment:
 
-    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated, stacked, masked, float32]    the first frame.
-        Releases up to 0.20.2 wrote nine items, those before 0.18.0 eight, those before 0.7.0 seven, 0.3.0 six, those
-        that treated every tensor as one matrix four, and those that merged mean norms three
+    [RUN, spec, layout, {release, matrix rule, embeddings}]    the first frame
     [BASE, fragment, Θ, momentum, claims, weights]   where the last merge did not lead to it; momentum None: zeros;
         weights: the workers' copy, if differences led there
-    [MERGED, fragment, round, base, codec, parts, claims]    and then `Merge.flags`
+    [MERGED, fragment, round, base, codec, parts, claims, options]
         parts: [sender, incarnation, tokens, digest of the base, weight, payload] of each, and its push number
         claims: [part, digest, bytes of a chunk] of each uploaded part
+        options: the arguments `last`, `averaged`, `share` and `plain` of `next_version`
 
 A merge is archived before its commit, so a leader killed in between leaves an uncommitted merge.
 """
@@ -18,15 +17,23 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import msgpack
-import numpy as np
 
-from anabranch._util.recordings import AGAIN_S, ReplayResult, Segments, read_frames, segments
+from anabranch._util.recordings import (
+    AGAIN_S,
+    UNNAMED_RELEASE,
+    ReplayResult,
+    Segments,
+    read_frames,
+    replayable,
+    segments,
+)
+from anabranch._version import VERSION
 from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import decode, encode
@@ -34,7 +41,7 @@ from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import Merger
 from anabranch.merge.names import Codec
 from anabranch.merge.next_version import VersionData, next_version
-from anabranch.merge.version_parts import Part, codec_of, stored_parts, worker_copy
+from anabranch.merge.version_parts import Part, stored_parts
 from anabranch.model import Float32, merger_for
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol.keys import SYNCHRONIZER
@@ -46,9 +53,7 @@ if TYPE_CHECKING:
 
 FOLDER = "archive"
 RUN, BASE, MERGED = range(3)
-LENGTHS = "medians"
 _LEVEL = 0  # Deltas do not compress.
-_NEGATIVE_ZERO = 0x8000  # in bfloat16
 
 Payload = bytes | memoryview
 
@@ -78,9 +83,8 @@ class Archive(Segments):
                 return
             begins = not self.open or self.full
             if begins:
-                forms = rules.truncated, rules.stacked, rules.masked, rules.float32
-                merging = LENGTHS, rules.matrix, sorted(rules.embeddings), *forms
-                self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), *merging]))
+                merging = {"release": VERSION, "matrix": rules.matrix, "embeddings": sorted(rules.embeddings)}
+                self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), merging]))
                 self._reached = {}
                 for fragment, version in enumerate(versions):  # members may hold one that is never merged again
                     self._begin_with(fragment, version)
@@ -93,13 +97,14 @@ class Archive(Segments):
                     message.base_digest,
                     weight,
                     payload,
-                    message.parcel,
+                    message.push_number,
                 ]
                 for (offer, weight), payload in zip(order.parts, payloads, strict=True)
                 for message in [offer.message]
             ]
             frame = [MERGED, order.fragment, order.round, order.base, spec.workers.codec, parts, _claims(new)]
-            self.add(msgpack.packb(frame + order.flags))
+            options = {"last": order.last, "averaged": order.averaged, "share": order.share, "plain": order.plain}
+            self.add(msgpack.packb([*frame, options]))
             self.flush()
             self._reached[order.fragment] = _claims(new)
             if not self.open:
@@ -116,13 +121,6 @@ class Archive(Segments):
             theta = encode("fp32", version.theta)
             self.add(msgpack.packb([BASE, fragment, theta, momentum, claims, version.worker_weights]))
             self._reached[fragment] = claims
-
-
-def _push_number(part: list[Any]) -> int:
-    """Return the push number, or 0 for an answer. Older releases archived only answers."""
-    if len(part) > 6:
-        return int(part[6])
-    return 0
 
 
 def _claims(version: Version) -> list[list[Any]]:
@@ -144,8 +142,8 @@ class Index:
 
     def note(self, fragment: int, parts: list[list[Any]]) -> None:
         for part in parts:
-            _, incarnation, tokens, base, _, payload = part[:6]
-            self.sent[incarnation, fragment, _push_number(part) or base] = tokens, payload
+            _, incarnation, tokens, base, _, payload, push = part
+            self.sent[incarnation, fragment, push or base] = tokens, payload
 
 
 @dataclass
@@ -165,11 +163,8 @@ def replay_merges(
     run: Path, on_segment: Callable[[Path, Remerged], None] = lambda path, so_far: None, index: Index | None = None
 ) -> Remerged:
     """Recompute archived versions up to the first difference, filling `index`. Raise `UsageError` without any."""
-    paths = segments(run / FOLDER)
-    if not paths:
-        raise UsageError(f"{run} has no archive: `anabranch orchestrator` and `up` keep one with --archive-mb")
     total = Remerged()
-    for path in paths:
+    for path in replayable(_segments(run), _release_of):
         _replay_segment(path, total, index)
         total.segments += 1
         on_segment(path, total)
@@ -179,6 +174,30 @@ def replay_merges(
     if not total.merges and total.difference is None:
         raise UsageError(f"{run / FOLDER} contains no readable merge, so nothing was compared")
     return total
+
+
+def recorded(run: Path) -> Iterator[dict[str, Any]]:
+    """Yield the archived merges as plain values, without their tensors. Any release may have written them."""
+    for path in _segments(run):
+        for frame in read_frames(path):
+            if frame[0] == MERGED:
+                _, fragment, round_, base, _, parts, *_ = frame
+                updates = [{"sender": part[0], "tokens": part[2], "weight": part[4]} for part in parts]
+                yield {"round": round_, "fragment": fragment, "version": base + 1, "updates": updates}
+
+
+def _segments(run: Path) -> list[Path]:
+    paths = segments(run / FOLDER)
+    if not paths:
+        raise UsageError(f"{run} has no archive: `anabranch synchronizer` and `up` keep one with --archive-mb")
+    return paths
+
+
+def _release_of(first_frame: list[Any]) -> str:
+    if first_frame[0] != RUN:  # The replay reports this damage.
+        return VERSION
+    merging = first_frame[-1]
+    return str(merging.get("release", UNNAMED_RELEASE)) if isinstance(merging, dict) else UNNAMED_RELEASE
 
 
 def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
@@ -193,29 +212,29 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
     layout = Layout.from_wire(first[2])
     if index is not None:
         index.copies_buffers = bool(layout.copied_names)
-    merger = _merger(spec, first[3:])
+    merger = _merger(spec, first[3])
     broadcast = spec.workers.broadcast
     reached: dict[int, VersionData] = {}  # by fragment
     for frame in frames:
         fragment = layout.fragments[frame[1]]
         if frame[0] == BASE:
-            _, _, flat, flat_momentum, claims, *later = frame
+            _, _, flat, flat_momentum, claims, held = frame
             theta = decode("fp32", flat, fragment.size)
             if flat_momentum is None:
                 momentum = None
             else:
                 momentum = decode("fp32", flat_momentum, fragment.size)
-            new = VersionData(theta, momentum, memoryview(later[0]) if later and later[0] is not None else None)
+            new = VersionData(theta, momentum, None if held is None else memoryview(held))
             where = f"the base version of fragment {fragment.index}"
         else:
-            _, _, round_, base, _, parts, claims, *_ = frame
+            _, _, round_, base, _, parts, claims, _ = frame
             old = reached[fragment.index]
             made = _merge_again(merger, fragment, old, frame, broadcast)
             where = f"round {round_}, fragment {fragment.index}, version {base + 1}"
             if isinstance(made, str):
                 total.difference = f"{where}: {made}"
                 return
-            new = _as_uploaded(old, made, fragment.exact, claims)
+            new = made
         there = stored_parts(
             new.theta, new.momentum, fragment.exact, halved=broadcast != "fp32", worker_weights=new.worker_weights
         )
@@ -239,7 +258,7 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
 def _merge_again(
     merger: Merger, fragment: Fragment, old: VersionData, frame: list[Any], broadcast: str
 ) -> VersionData | str:
-    _, _, _, _, codec, parts, _, *flags = frame
+    _, _, _, _, codec, parts, _, options = frame
     deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
     weights = [part[4] for part in parts]
     return next_version(
@@ -249,38 +268,16 @@ def _merge_again(
         deltas,
         weights,
         broadcast=broadcast,
-        bounded=[_push_number(part) > 0 for part in parts],
-        last=any(flags[:1]),
-        averaged=any(flags[1:2]),
-        share=flags[2] if len(flags) > 2 else 1.0,
-        plain=any(flags[3:4]),
+        bounded=[part[6] > 0 for part in parts],
+        **options,
     )
 
 
-def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
-    """Return the merger of the release that wrote a segment, from the end of the segment's first frame."""
+def _merger(spec: RunSpec, merging: dict[str, Any]) -> Merger:
+    """Return the run's merger. The first frame has what the model's description has added to the settings."""
     merger = merger_for(spec)
-    rules = replace(merger.rules, masked=any(recorded[5:6]), float32=any(recorded[6:7]))
-    if len(recorded) <= 1:
-        return replace(merger, rules=replace(rules, means=not recorded, whole_tensors=True))
-    rules = replace(rules, matrix=recorded[1], embeddings=frozenset(recorded[2]))
-    rules = replace(rules, truncated=any(recorded[3:4]), stacked=any(recorded[4:5]))
+    rules = replace(merger.rules, matrix=merging["matrix"], embeddings=frozenset(merging["embeddings"]))
     return replace(merger, rules=rules)
-
-
-def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[list[Any]]) -> VersionData:
-    """Before 0.5.0, a weight of −0 kept its sign in the workers' copy if a negative step was rounded to zero."""
-    if new.worker_weights is None or codec_of(new.worker_weights, new.theta.size, exact) == "fp32":
-        return new
-    weights = new.theta.size - exact
-    bits = np.frombuffer(new.worker_weights, "<u2").copy()
-    before = np.frombuffer(worker_copy(old.theta, old.worker_weights, exact), "<u2", weights)
-    bits[:weights][(before == _NEGATIVE_ZERO) & (bits[:weights] == 0) & (new.theta[:weights] < 0)] = _NEGATIVE_ZERO
-    data = bits.view(np.uint8).data
-    theta = [claim for claim in claims if claim[0] == "theta"]
-    if _differing({"theta": ("bf16", data)}, theta) is None:
-        return new._replace(worker_weights=data)
-    return new
 
 
 def _differing(there: dict[Part, tuple[str, memoryview]], claims: list[list[Any]]) -> str | None:

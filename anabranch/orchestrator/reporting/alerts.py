@@ -13,7 +13,6 @@ from typing import Any
 
 from aiohttp import ClientError, ClientResponseError, ClientSession, ClientTimeout
 
-from anabranch._util import compat
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.queue.client.retries import STALL
 
@@ -92,7 +91,7 @@ class _Leader:
             self.looked_at = now
             self.findings = None
             with suppress(AnabranchError, *STALL):
-                async with compat.timeout(POST_S):
+                async with asyncio.timeout(POST_S):
                     self.findings = (await self.current())["findings"]
         if self.findings is None:
             return notified
@@ -124,7 +123,7 @@ async def send_alerts(
                 try:
                     async with http.post(url, json=waiting[0]) as answer:
                         answer.raise_for_status()
-                except (ClientError, *compat.TIMEOUTS) as error:
+                except (ClientError, TimeoutError) as error:
                     failed_at = now
                     if isinstance(error, ClientResponseError):
                         message = f"status {error.status}"

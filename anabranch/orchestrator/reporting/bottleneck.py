@@ -25,6 +25,7 @@ class Bottleneck:
         self._samples[fragment].append((merging_s, storing_s))
 
     def finding(self, state: State) -> Finding | None:
+        """Return a finding if the host's own merging and storing hold the rounds back."""
         rounds = state.pacing
         step_s = state.averages.step_s
         best = [min(samples, key=sum) for samples in self._samples.values() if len(samples) == SAMPLES_KEPT]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from anabranch.orchestrator.reporting.tape import ROUTINE, Event, hints_of
+from anabranch.orchestrator.reporting.event_log import ROUTINE, Event, hints_of
 from anabranch.queue.protocol import messages
 
 log = logging.getLogger("anabranch.synchronizer")

@@ -20,9 +20,20 @@ Row = list[Any]  # Unix time, then values; None if unknown
 
 #: Columns of the run's series. Counters accumulate over all members and leaders.
 RUN = (
-    "time", "tokens", "trained", "merged_rounds", "abandoned_rounds", "bytes", "worker_s", "done",
-    "live", "participating", "loss", "goodput", "memory",
-)  # fmt: skip
+    "time",
+    "tokens",
+    "trained",
+    "merged_rounds",
+    "abandoned_rounds",
+    "bytes",
+    "worker_s",
+    "done",
+    "live",
+    "participating",
+    "loss",
+    "goodput",
+    "memory",
+)
 #: Columns of one member's, over all its incarnations.
 MEMBER = ("time", "steps", "trained", "merged", "loss", "step_s", "pressure", "logged")
 
@@ -152,7 +163,7 @@ class RunHistory:
             self.members[name.removeprefix(_MEMBER_PREFIX)] = series
 
     def _restore_newest(self, data: bytes) -> None:
-        """Restore the newest values, unless an older release that does not write them has counted further since."""
+        """Restore the newest values, unless the stored curves have counted further since."""
         began, row = msgpack.unpackb(data)
         if len(row) != len(RUN):
             raise ValueError(_NEWEST_FIELD)
@@ -318,7 +329,12 @@ def _work(shown: Mapping[str, Any]) -> tuple[float | None, float | None]:
 def _of_member(member: Mapping[str, Any], time: float) -> Row:
     serving = member["serving"] or {}
     return [
-        time, member["steps"], round(member["processed"]), round(member["applied"]), member["loss"],
-        round(member["step_s"], 5), serving.get("pressure"),
+        time,
+        member["steps"],
+        round(member["processed"]),
+        round(member["applied"]),
+        member["loss"],
+        round(member["step_s"], 5),
+        serving.get("pressure"),
         member["logged"],
-    ]  # fmt: skip
+    ]

@@ -52,6 +52,7 @@ def _conditions(shown: RunStatus) -> Values:
 
 
 def _each(key: str, part: str | None = None) -> Callable[[RunStatus], Values]:
+    """Return a reader for one value per worker."""
 
     def read(shown: RunStatus) -> Values:
         workers = [m for m in shown["members"] if m["role"] == "worker" and m["condition"] != "left"]
@@ -63,40 +64,79 @@ def _each(key: str, part: str | None = None) -> Callable[[RunStatus], Values]:
 
 
 FIGURES = (
-    Figure("finding", "gauge", "1 for each active finding (docs/reference/runbook.md)",
-           lambda s: {(f["kind"], f["tone"]): 1 for f in s["findings"]}, ("kind", "tone")),
+    Figure(
+        "finding",
+        "gauge",
+        "1 for each active finding (docs/reference/runbook.md)",
+        lambda s: {(f["kind"], f["tone"]): 1 for f in s["findings"]},
+        ("kind", "tone"),
+    ),
     Figure("leader", "gauge", "1 if this process leads the run", lambda s: int(s["leader"])),
     Figure("leader_epoch", "gauge", "number of leader terms the run has had", lambda s: s["epoch"]),
     Figure("tokens_merged_total", "counter", "tokens in the global model", lambda s: s["tokens"]),
     Figure("tokens_trained_total", "counter", "tokens that workers trained on", lambda s: s["pace"].get("trained")),
     Figure("rounds_total", "counter", "rounds by how they closed", lambda s: _count(s, "rounds"), ("closed",)),
-    Figure("refusals_total", "counter", "refusals and other incidents by kind",
-           lambda s: _count(s, "refused"), ("what",)),
+    Figure(
+        "refusals_total", "counter", "refusals and other incidents by kind", lambda s: _count(s, "refused"), ("what",)
+    ),
     Figure("workers_live", "gauge", "workers with a recent heartbeat", lambda s: s["live"]),
-    Figure("workers_participating", "gauge", "workers that contributed to recent rounds",
-           lambda s: s["participating"]),
+    Figure(
+        "workers_participating", "gauge", "workers that contributed to recent rounds", lambda s: s["participating"]
+    ),
     Figure("members", "gauge", "members by role and condition", _conditions, ("role", "condition")),
-    Figure("heldout_loss", "gauge", "held-out loss of the global model, nats per token",
-           lambda s: s["heldout"][-1][1] if s["heldout"] else None),
+    Figure(
+        "heldout_loss",
+        "gauge",
+        "held-out loss of the global model, nats per token",
+        lambda s: s["heldout"][-1][1] if s["heldout"] else None,
+    ),
     Figure("goodput_ratio", "gauge", "share of workers' time that went into merged steps", lambda s: s["goodput"]),
-    Figure("worker_seconds_total", "counter", "total time that workers were live",
-           lambda s: 3600 * s["pace"]["worker_hours"] if s["pace"] else None),
+    Figure(
+        "worker_seconds_total",
+        "counter",
+        "total time that workers were live",
+        lambda s: 3600 * s["pace"]["worker_hours"] if s["pace"] else None,
+    ),
     Figure("sent_bytes_total", "counter", "payload bytes sent by workers", lambda s: s["bytes_sent"]),
-    Figure("server_memory_ratio", "gauge", "share of the server's maxmemory in use; 0: it has no limit",
-           lambda s: s["memory"]),
+    Figure(
+        "server_memory_ratio",
+        "gauge",
+        "share of the server's maxmemory in use; 0: it has no limit",
+        lambda s: s["memory"],
+    ),
     Figure("member_steps_total", "counter", "training steps", _each("steps"), ("member",)),
     Figure("member_step_seconds", "gauge", "average time of a step", _each("step_s"), ("member",)),
     Figure("member_loss", "gauge", "training loss", _each("loss"), ("member",)),
     Figure("member_tokens_trained_total", "counter", "tokens trained on", _each("processed"), ("member",)),
-    Figure("member_tokens_merged_total", "counter", "tokens of this worker in the global model",
-           _each("applied"), ("member",)),
-    Figure("member_versions_behind", "gauge", "staleness of the worker's oldest fragment, in versions",
-           _each("behind"), ("member",)),
-    Figure("member_pressure_ratio", "gauge", "serving pressure on the worker's machine (docs/guides/serving.md)",
-           _each("pressure", "serving"), ("member",)),
-    Figure("member_deferrals_total", "counter", "rounds skipped because of serving pressure",
-           _each("deferrals", "serving"), ("member",)),
-)  # fmt: skip
+    Figure(
+        "member_tokens_merged_total",
+        "counter",
+        "tokens of this worker in the global model",
+        _each("applied"),
+        ("member",),
+    ),
+    Figure(
+        "member_versions_behind",
+        "gauge",
+        "staleness of the worker's oldest fragment, in versions",
+        _each("behind"),
+        ("member",),
+    ),
+    Figure(
+        "member_pressure_ratio",
+        "gauge",
+        "serving pressure on the worker's machine (docs/guides/serving.md)",
+        _each("pressure", "serving"),
+        ("member",),
+    ),
+    Figure(
+        "member_deferrals_total",
+        "counter",
+        "rounds skipped because of serving pressure",
+        _each("deferrals", "serving"),
+        ("member",),
+    ),
+)
 
 
 class Metrics(Collector):
@@ -138,6 +178,7 @@ class Metrics(Collector):
                 self._adoption.observe(now - at)
 
     def event(self, event: Mapping[str, Any], now: float = 0.0) -> None:
+        """Observe a stored entry of the event log."""
         match event["kind"]:
             case "merged":
                 self._newest[event["fragment"]] = event["version"], now

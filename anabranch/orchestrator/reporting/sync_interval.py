@@ -26,6 +26,7 @@ class SyncInterval:
         self._samples = deque[_MergeAndStepCounts]()
 
     def take(self, shown: Mapping[str, Any]) -> None:
+        """Update the measurement from a status snapshot."""
         samples = self._samples
         merges = shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
         job = shown.get("job") or {}

@@ -14,7 +14,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Protocol
 
-from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.errors import UsageError
 
@@ -150,7 +149,7 @@ async def fill(kind: str, where: str, current: Callable[[], dict[str, Any]]) -> 
     finally:
         if filling.sink is not None:
             with suppress(TimeoutError):
-                async with compat.timeout(CLOSE_S):
+                async with asyncio.timeout(CLOSE_S):
                     await in_daemon_thread(filling.sink.close)
 
 
@@ -165,6 +164,7 @@ class _Filling:
         self._job = 1
 
     def write(self, shown: dict[str, Any]) -> None:
+        """Log a status to the tracker, with the held-out losses that it has not had yet."""
         if self.sink is not None and self._job != _job_of(shown):  # Each job is a run of the tracker.
             sink = self.sink
             self.sink = None

@@ -18,11 +18,11 @@ from anabranch.orchestrator.core.status import announcements, findings
 from anabranch.orchestrator.housekeeping.retention import Retention
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import LEADERS, MEMBERS, Version
+from anabranch.orchestrator.reporting.event_log import Event as LoggedEvent
+from anabranch.orchestrator.reporting.event_log import EventLog, logged_event
 from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.overview import current_status
 from anabranch.orchestrator.reporting.replicas import Replicas
-from anabranch.orchestrator.reporting.tape import Event as TapeEvent
-from anabranch.orchestrator.reporting.tape import Tape, tape_event
 from anabranch.queue.client.retries import Outages
 from anabranch.queue.client.scripts import Transaction
 from anabranch.queue.client.url import without_secret
@@ -57,7 +57,7 @@ class BatchWriter:
     keys: Keys
     core: Core
     global_model: GlobalModel
-    tape: Tape
+    event_log: EventLog
     run: records.RunRecord
     history: RunHistory = field(default_factory=RunHistory)
     replicas: Replicas = field(default_factory=Replicas)
@@ -120,25 +120,25 @@ class BatchWriter:
     # --- a batch ------------------------------------------------------------------------------------------
 
     def describe(
-        self, batch: Decisions, now: float, begun: Transaction | None = None, unlogged: Sequence[TapeEvent] = ()
-    ) -> tuple[Transaction, list[TapeEvent]]:
+        self, batch: Decisions, now: float, begun: Transaction | None = None, unlogged: Sequence[LoggedEvent] = ()
+    ) -> tuple[Transaction, list[LoggedEvent]]:
         """Return a batch's transaction (extending `begun`, if given) and its log events, preceded by `unlogged`."""
         state = self.core.state
         transaction = begun if begun is not None else Transaction(self.keys)
-        tape_events = [self.tape.stamp(event) for event in unlogged]
+        logged_events = [self.event_log.stamp(event) for event in unlogged]
         for instruction in batch.instructions:
             self._write(instruction, transaction, state)
-            event = tape_event(instruction)
+            event = logged_event(instruction)
             if event is not None:
-                tape_events.append(self.tape.stamp(event))
-        for event in tape_events:
-            transaction.xadd(self.keys.tape, {"e": messages.pack(event)})
-        if tape_events and not self.tape.failing:  # the stream keeps what the file lacks
-            transaction.trim(self.keys.tape, state.spec.limits.tape_length)
+                logged_events.append(self.event_log.stamp(event))
+        for event in logged_events:
+            transaction.xadd(self.keys.event_log, {"e": messages.pack(event)})
+        if logged_events and not self.event_log.failing:  # the stream keeps what the file lacks
+            transaction.trim(self.keys.event_log, state.spec.limits.tape_length)
         if self.retention is not None:
             self._drop_unneeded(self.retention, batch, now, transaction)
         self._store_state(batch, now, transaction, state)
-        return transaction, tape_events
+        return transaction, logged_events
 
     def _drop_unneeded(self, retention: Retention, batch: Decisions, now: float, transaction: Transaction) -> None:
         model = self.global_model
@@ -168,6 +168,11 @@ class BatchWriter:
                 transaction.hincrby(keys.ledger, name, instruction.tokens)
             case do.Commit():
                 self._commit(instruction, transaction, state)
+            case do.ReplaceBlob(old=old, new=new):
+                if new is not None:
+                    transaction.keep_blob(new)
+                if old is not None:
+                    transaction.drop_blob(old)
             case do.Birth():
                 self._initialize(transaction)
             case do.NewTimeline(jump=jump):
@@ -186,7 +191,7 @@ class BatchWriter:
             if new is not None:
                 message = message.model_copy(update={"difference": new.claims.get("difference")})
         for part in in_envelopes(message, self.keys.run):
-            envelope = messages.encode(part, self.keys.run, self.run.schema)
+            envelope = messages.encode(part, self.keys.run)
             transaction.broadcast(envelope, state.spec.limits.broadcast_length)
 
     def _commit(self, commit: do.Commit, transaction: Transaction, state: State) -> None:
@@ -226,7 +231,7 @@ class BatchWriter:
                 transaction.hdel(self.keys.state, [name])
 
     def _encode_for_members(self, message: messages.Message) -> bytes:
-        return messages.encode(message, self.keys.run, self.run.schema, messages.STATE_LIMIT)
+        return messages.encode(message, self.keys.run, messages.STATE_LIMIT)
 
     def _close_ledger(self, closing: do.CloseBooks, transaction: Transaction) -> None:
         """Add an incarnation's ledger to the run's and delete its streams, so that both stay bounded."""
@@ -244,21 +249,19 @@ class BatchWriter:
 
     def _store_state(self, batch: Decisions, now: float, transaction: Transaction, state: State) -> None:
         put = self._records.fields
-        # The previous release reads only whole records, which must agree with each other about data ranges.
+        # A decision changes much of a record, so that computing its diff would only cost time.
         decided = bool(batch.changed) or any(not isinstance(i, do.AT_ONCE) for i in batch.instructions)
         decided_lately = self._decided or decided
         self._decided = decided_lately
         fields: dict[str, bytes | str | int] = {HEAD_FIELD: self._encode_for_members(announcements.head(state))}
-        fields |= put(CORE_FIELD, stored_state.core_values(state, now), now, whole=decided)
+        fields |= put(CORE_FIELD, stored_state.core_values(state, now), whole=decided)
         if batch.everything:
-            fields |= put(STATUS_FIELD, self._current_status(transaction, now), now, whole=decided_lately)
+            fields |= put(STATUS_FIELD, self._current_status(transaction, now), whole=decided_lately)
             self._decided = False
         for number in sorted(state.members if batch.everything else batch.changed):
             member = state.members.get(number)
             if member is not None:
-                fields |= put(
-                    member_field(number), stored_state.member_values(member, now), now, whole=decided_lately
-                )
+                fields |= put(member_field(number), stored_state.member_values(member, now), whole=decided_lately)
                 fields[own_field(number)] = self._encode_for_members(announcements.own(member, state))
         transaction.hset(self.keys.state, fields)
         transaction.hdel(self.keys.state, self._fields_of(sorted(batch.removed)))
@@ -269,7 +272,7 @@ class BatchWriter:
     def _current_status(self, transaction: Transaction, now: float) -> dict[str, Any]:
         """Build the status for `anabranch status`, and record it in the history."""
         shown = current_status(
-            self.core.state, now, self.tape, self.history, self.replicas, self.global_model.trouble
+            self.core.state, now, self.event_log, self.history, self.replicas, self.global_model.trouble
         )
         self.history.take(shown, time.time(), time.monotonic())
         self._write_history(transaction)

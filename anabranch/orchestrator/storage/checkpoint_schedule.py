@@ -18,11 +18,10 @@ from anabranch.orchestrator.core.events import BestPublished, Event, Saved
 from anabranch.orchestrator.core.job import scores
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.global_model import GlobalModel
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, RunCopy
+from anabranch.orchestrator.storage.checkpoints import NO_LOCATION, NO_MODEL, Checkpoints, RunCopy
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 from anabranch.queue.protocol.messages import Claim, pack
-from anabranch.queue.protocol.refusals import NO_LOCATION, NO_MODEL
 from anabranch.spec import RunSpec
 
 log = logging.getLogger("anabranch.checkpoint")
@@ -141,6 +140,7 @@ class CheckpointSchedule:
         checkpoints = self.context.checkpoints
         where = ""
         reason = NO_MODEL if run_copy is None else NO_LOCATION
+        nothing_to_write = checkpoints is None or run_copy is None
         if checkpoints is None or run_copy is None:
             if not command and not last:
                 return  # Only requested checkpoints report this.
@@ -150,7 +150,7 @@ class CheckpointSchedule:
             )  # A failure never stops training.
             reason = checkpoints.failure or reason
         if command or last or where != self._last_location:  # Report an unchanged checkpoint only once.
-            self.events.put_nowait(Saved(where, reason, command, last))
+            self.events.put_nowait(Saved(where, reason, command, last, nothing_to_write))
         self._last_location = where
 
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from pydantic import ValidationError
 
-from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.checkpoints.location import MANIFEST
 from anabranch.checkpoints.reading import THETA
 from anabranch.errors import AnabranchError, CheckpointError
 from anabranch.orchestrator.context import Context
+from anabranch.orchestrator.storage.checkpoints import NO_LOCATION
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
 from anabranch.queue.protocol.checkpoint_transfer import (
@@ -26,7 +26,6 @@ from anabranch.queue.protocol.checkpoint_transfer import (
     REPLY_BYTES,
     CheckpointRequest,
 )
-from anabranch.queue.protocol.refusals import NO_LOCATION
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -62,7 +61,7 @@ class CheckpointService:
             finally:
                 self._close()
                 with suppress(*OUTAGE):
-                    await pubsub.aclose()  # type: ignore[no-untyped-call]
+                    await pubsub.aclose()
 
     async def _listen(self, redis: Redis, pubsub: PubSub) -> None:
         """Answer requests until the connection is dead."""
@@ -86,7 +85,7 @@ class CheckpointService:
             self._close()
             reply = [ERROR + str(error).encode(errors="replace")]
         for message in reply:
-            async with compat.timeout(REPLY_S):
+            async with asyncio.timeout(REPLY_S):
                 await redis.publish(self._context.keys.checkpoint_replies(request.client), message)
 
     def _read(self, request: CheckpointRequest) -> bytes:

@@ -32,6 +32,8 @@ from anabranch.orchestrator.model.version import Version
 __all__ = ["FOLDER", "Checkpoints", "Restored", "RunCopy", "copy_run"]
 
 #: Equal in two copies: nothing was merged between them, and no operator changed anything.
+NO_MODEL = "there is no model yet"
+NO_LOCATION = "this synchronizer has no checkpoint location; pass --dir or --checkpoints"
 _SAME = ("format", "run", "timeline", "versions", "layout", "spec", "dropped", "paused")
 
 
@@ -305,6 +307,7 @@ class Checkpoints:
 
 
 def _put(create: Create, file: str, data: bytes) -> dict[str, Any]:
+    """Write one file, and return its entry for the manifest."""
     with create(file) as opened:
         sink = HashedSink(opened)
         sink.write(data)

@@ -24,13 +24,13 @@ from anabranch.orchestrator.core.stored_state import core_record, member_record,
 from anabranch.orchestrator.model.global_model import GlobalModel, Upload
 from anabranch.orchestrator.model.remote.roster import Roster
 from anabranch.orchestrator.model.version import Version
+from anabranch.orchestrator.reporting.event_log import Event
 from anabranch.orchestrator.reporting.history import RunHistory
-from anabranch.orchestrator.reporting.tape import Event
 from anabranch.orchestrator.storage.checkpoints import Restored
 from anabranch.orchestrator.storage.stored_run import Stored, check_same, load_tensors, make_room, read_stored
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.messages import SCHEMA, Claim, pack, unpack
-from anabranch.queue.protocol.records import RunRecord, read_tape
+from anabranch.queue.protocol.records import RunRecord, read_event_log
 from anabranch.spec import RunSpec, parse_stored
 
 log = logging.getLogger("anabranch.synchronizer")
@@ -71,9 +71,11 @@ async def load_run(context: Context, memory: Restored | None) -> Loaded:
     loaded.record = replace(loaded.record, payloads=context.advertised_payloads)
     if context.checkpoints is not None:  # A resuming process may not have been given the definition.
         context.checkpoints.keep = loaded.state.spec.checkpoint.keep
-    tape = context.tape
-    missed = await context.persist(lambda: read_tape(context.redis, context.keys, tape.last_id), "read the event log")
-    tape.catch_up(missed)
+    event_log = context.event_log
+    missed = await context.persist(
+        lambda: read_event_log(context.redis, context.keys, event_log.last_id), "read the event log"
+    )
+    event_log.catch_up(missed)
     return loaded
 
 
@@ -130,7 +132,7 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
         raise CheckpointError(end)
     if state.initialized:
         log.info("run %s continues: %s tokens applied", run, f"{state.tokens:,}")
-    record = replace(stored.record, schema=_schema(stored), release=VERSION)
+    record = replace(stored.record, schema=SCHEMA, release=VERSION)
     returned = suspicion if state.initialized else None
     curves: dict[bytes, bytes] = await context.persist(partial(_curves, context), "read the history")
     history = RunHistory(curves)
@@ -149,13 +151,6 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
 async def _curves(context: Context) -> dict[bytes, bytes]:
     reading: Any = context.redis.hgetall(context.keys.history)
     return dict(await reading)
-
-
-def _schema(stored: Stored) -> int:
-    """The message schema that the run is to use. It stays at the oldest one that a living member may need."""
-    if any(m.live for m in stored.state.members.values()):
-        return stored.record.schema
-    return SCHEMA
 
 
 async def _make_room(context: Context, *, damaged: bool) -> None:
@@ -227,7 +222,7 @@ async def _put_back(
         return await context.persist(partial(global_model.upload, version), "upload the model", bounded=False)
 
     loaded = await put_back(global_model, upload, stored, copy, nonce, context.clock.now)
-    loaded.unlogged = context.tape.unstored if copy.location == MEMORY else ()
+    loaded.unlogged = context.event_log.unstored if copy.location == MEMORY else ()
     loaded.returned = f"{suspicion}: restored from {copy.location}, {copy.tokens:,} tokens applied"
     return loaded
 
@@ -271,7 +266,6 @@ async def put_back(
         RunRecord(
             global_model.spec,
             copy.layout,
-            _schema(stored),
             description=copy.description,
             extra_slots=stored.record.extra_slots,
             job=stored.record.job,
@@ -300,7 +294,7 @@ def state_of(copy: Restored, spec: RunSpec, nonce: str = "", now: float | None =
 
 
 def _count_on(state: State, history: RunHistory) -> None:
-    """Reconstruct the bytes sent by long-departed members, which older releases did not store."""
+    """Take the bytes of long-departed members from the curves, if `core/migration.py` has made up their ledger."""
     others = state.earlier.get(OTHERS)
     if others is not None and others.bytes_sent == 0:
         others.bytes_sent = max(0, round(history.counted["bytes"]) - state.bytes_sent)

@@ -12,7 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Returned
 from anabranch.orchestrator.core.port import Core
 from anabranch.orchestrator.model.global_model import GlobalModel
-from anabranch.orchestrator.reporting.tape import Tape
+from anabranch.orchestrator.reporting.event_log import EventLog
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.loading import put_back
 from anabranch.orchestrator.storage.stored_run import make_room, read_stored
@@ -24,7 +24,7 @@ from anabranch.queue.client.scripts import FencedWriter
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
-from anabranch.queue.protocol.records import read_tape
+from anabranch.queue.protocol.records import read_event_log
 from anabranch.spec import parse_stored
 
 LEASE_S = 600.0  # excludes other leaders until the restore ends
@@ -69,10 +69,10 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
         global_model = GlobalModel(spec, RedisBlobs(redis, keys), copy.layout)
         stack.callback(global_model.close)
         loaded = await put_back(global_model, global_model.upload, stored, copy, nonce, 0.0, reopen=True)
-        tape = Tape(None)
-        tape.catch_up(await read_tape(redis, keys, 0))
+        event_log = EventLog(None)
+        event_log.catch_up(await read_event_log(redis, keys, 0))
         core = Core(loaded.state)
-        batch_writer = BatchWriter(keys, core, global_model, tape, loaded.record, loaded.history)
+        batch_writer = BatchWriter(keys, core, global_model, event_log, loaded.record, loaded.history)
         reason = f"restored manually from {copy.location}, {copy.tokens:,} tokens applied"
         opening = batch_writer.opening(info.get("run_id"), loaded.restored, loaded.broadcast, loaded.replaced)
         core.step(Returned(reason), 0.0)

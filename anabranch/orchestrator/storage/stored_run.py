@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import CommandRefused, MalformedMessage, MessageError, SpecError
 from anabranch.merge.fragments import Layout
@@ -29,14 +29,12 @@ from anabranch.queue.protocol.keys import (
 )
 from anabranch.queue.protocol.record_changes import latest
 from anabranch.queue.protocol.records import RunRecord, read_run
-from anabranch.spec import MUTABLE, SCHEDULE, RunSpec
+from anabranch.spec import RunSpec
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
     from anabranch.queue.client.scripts import FencedWriter
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -56,20 +54,22 @@ class Stored:
 async def read_stored(
     redis: Redis, keys: Keys, spec: RunSpec | None, nonce: str, now: float, *, may_change: bool = False
 ) -> Stored:
-    """Read or create a run. Raise `SpecError` if `spec` differs in an immutable setting, unless `may_change` is set
-    and there is no model yet. Mutable settings keep their stored values. Unreadable data is reported as `damage`."""
+    """Read or create a run. Unreadable data is reported as `damage`.
+
+    A setting that `spec` does not name keeps its stored value, and so does a mutable one. If `spec` names another
+    value for an immutable setting, this raises `SpecError`, unless `may_change` is set and there is no model yet.
+    """
     found = await _read_stored(redis, keys, spec, nonce, now)
     stored = found.record.spec
     state = found.state
-    if spec is None or (meant := spec.as_before(stored)).hash == stored.hash:
+    if spec is None or (key := spec.conflict_with(stored)) is None:
         return found
     has_begun = found.record.layout is not None or state.initialized or state.orphaned
     if not may_change or has_begun or found.damage is not None:
         check_same(keys.run, spec, stored)
-    state.spec = meant
-    difference = _first_difference(spec, stored, "now", "before")
-    why = f"the run's definition was changed before it had a model: {difference}"
-    return replace(found, record=replace(found.record, spec=meant), redefined=why)
+    state.spec = spec.applied_to(stored)
+    why = f"the run's definition was changed before it had a model: {_difference(key, spec, stored, 'now', 'before')}"
+    return replace(found, record=replace(found.record, spec=state.spec), redefined=why)
 
 
 async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: str, now: float) -> Stored:
@@ -115,7 +115,7 @@ def _extra_slots(redis: Redis, run: str) -> tuple[int, ...]:
     return extra_slots
 
 
-async def _read(reading: Awaitable[T], found: list[str]) -> T | None:
+async def _read[T](reading: Awaitable[T], found: list[str]) -> T | None:
     """Await a read. If the data is damaged, append the problem to `found` and return None."""
     try:
         return await reading
@@ -150,7 +150,7 @@ def _restore(stored: Stored, fields: dict[bytes, bytes], booked: dict[bytes, byt
     )
     if state.initialized and b"broadcast" not in fields:
         raise MalformedMessage("the number of the last broadcast entry is missing")
-    if state.applied_parameter_tokens and not booked:
+    if state.applied_parameter_tokens > state.summed_parameter_tokens and not booked:
         raise MalformedMessage("the ledger is missing")
     if state.members.keys() != members.keys():
         raise MalformedMessage("a member's record is stored under the wrong incarnation")
@@ -176,7 +176,7 @@ def _timeline(fields: dict[bytes, bytes], run: str) -> str:
 async def make_room(redis: Redis, writer: FencedWriter, keys: Keys, *, damaged: bool) -> list[str]:
     """Rename keys of the wrong type and return their names. Nothing is lost, because stream entries are resent. With
     `damaged`, also clear the way for a copy that replaces the stored run."""
-    expected = {**dict.fromkeys((keys.broadcast, keys.tape, keys.control), "stream"), keys.history: "hash"}
+    expected = {**dict.fromkeys((keys.broadcast, keys.event_log, keys.control), "stream"), keys.history: "hash"}
     if damaged:
         expected |= {keys.spec: "string", keys.ledger: "hash", keys.state: ""}
     found: dict[str, Any] = {key: await redis.type(key) for key in expected}
@@ -197,9 +197,10 @@ def _claims(fields: dict[bytes, bytes], run: str) -> Iterator[messages.Claim]:
 
 
 def check_same(run: str, spec: RunSpec | None, stored: RunSpec) -> None:
-    """`SpecError` if a given definition is not the run's."""
-    if spec is not None and spec.as_before(stored).hash != stored.hash:
-        raise SpecError(f"run {run!r} exists with another definition: {_first_difference(spec, stored)}")
+    """Raise `SpecError` if a given definition names another value for one of the run's immutable settings."""
+    if spec is not None and (key := spec.conflict_with(stored)) is not None:
+        difference = _difference(key, spec, stored, "here", "in the run")
+        raise SpecError(f"run {run!r} exists with another definition: {difference}")
 
 
 async def load_tensors(redis: Redis, keys: Keys, global_model: GlobalModel, layout: Layout, state: State) -> None:
@@ -240,11 +241,5 @@ def _departed(fields: dict[bytes, bytes], fragments: int) -> list[list[int]]:
     return rows if any(map(any, rows)) else []
 
 
-def _first_difference(requested: RunSpec, stored: RunSpec, here: str = "here", there: str = "in the run") -> str:
-    """Name an immutable setting that differs, preferring one that was given to one that was left out."""
-    ours = requested.as_before(stored).flat()
-    theirs = stored.flat()
-    for key in [*requested.explicit(), *ours, *theirs]:
-        if ours.get(key) != theirs.get(key) and key not in MUTABLE | SCHEDULE:
-            return f"{key} = {ours.get(key)!r} {here}, {theirs.get(key)!r} {there}"
-    return "its hash differs"
+def _difference(key: str, requested: RunSpec, stored: RunSpec, here: str, there: str) -> str:
+    return f"{key} = {requested.flat()[key]!r} {here}, {stored.flat().get(key)!r} {there}"

@@ -17,10 +17,10 @@ from anabranch.errors import UsageError
 from anabranch.orchestrator.core.status import diagnosis, findings
 from anabranch.orchestrator.core.status.view import ledger_rows, needs_attention
 from anabranch.orchestrator.reporting import history, overview
-from anabranch.orchestrator.reporting.tape import ROUTINE
+from anabranch.orchestrator.reporting.event_log import ROUTINE
 from anabranch.orchestrator.storage.checkpoints import FOLDER
 from anabranch.queue.client.connection import connect
-from anabranch.queue.protocol.records import look_back, read_tape
+from anabranch.queue.protocol.records import look_back, read_event_log
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -34,6 +34,7 @@ MAX_ITEMS = 1000  # members or events in one answer
 
 
 def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
+    """Return the run's status as the page and its API show it."""
     shared: dict[str, Any] = {
         "release": VERSION,
         "run": synchronizer.keys.run,
@@ -50,9 +51,11 @@ def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
         findings.first(shared, trouble or findings.standby(synchronizer.standby_for))
         return findings.addressed(shared, address(synchronizer))
     now = synchronizer.clock.now
-    tape = synchronizer.tape
+    event_log = synchronizer.event_log
     replicas = synchronizer.replicas
-    shown = overview.current_status(term.core.state, now, tape, term.history, replicas, term.global_model.trouble)
+    shown = overview.current_status(
+        term.core.state, now, event_log, term.history, replicas, term.global_model.trouble
+    )
     if trouble is not None:
         findings.first(shown, trouble)
     if synchronizer.checkpoints is not None:
@@ -113,7 +116,7 @@ def health(synchronizer: Synchronizer) -> dict[str, Any]:
         found = []
     model = synchronizer.global_model
     if model is not None:
-        found += overview.beside(synchronizer.tape, synchronizer.replicas, model.trouble)
+        found += overview.beside(synchronizer.event_log, synchronizer.replicas, model.trouble)
     return {
         "ok": why is None,
         "why": why.at(where).sentence if why is not None else None,
@@ -205,7 +208,7 @@ def curves(synchronizer: Synchronizer) -> dict[str, Any]:
 
 def latest_events(synchronizer: Synchronizer, number: int) -> list[dict[str, Any]]:
     """Return events newer than `number` (of this process's own numbering), oldest first."""
-    return [event for event in synchronizer.tape.recent if event["number"] > number][-EVENTS_SHOWN:]
+    return [event for event in synchronizer.event_log.recent if event["number"] > number][-EVENTS_SHOWN:]
 
 
 async def events(
@@ -214,7 +217,7 @@ async def events(
     """Read the event log: oldest first after the id `after`, or else newest first from the cursor `before`."""
     async with _redis(synchronizer) as redis:
         if after is not None:
-            found = await read_tape(redis, synchronizer.keys, after)
+            found = await read_event_log(redis, synchronizer.keys, after)
             return {"events": list(filter(wanted, found))[:limit], "older": ""}
         chosen, older = await look_back(redis, synchronizer.keys, before, limit, wanted)
         return {"events": chosen, "older": older}

@@ -24,7 +24,6 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
-from anabranch._util import compat
 from anabranch.errors import CommandRefused, ServerError, UsageError
 from anabranch.installation import install_command
 from anabranch.orchestrator.options import PageOptions
@@ -32,7 +31,7 @@ from anabranch.orchestrator.web import answers
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.server_errors import NO_ANSWER
-from anabranch.queue.client.streams import send_command, setting
+from anabranch.queue.client.streams import send_command
 from anabranch.queue.protocol.actions import ACTIONS, Action, Takes
 from anabranch.queue.protocol.messages import LABEL_LIMIT
 
@@ -230,7 +229,7 @@ async def _events(request: web.Request) -> web.Response:
     if before and not _ENTRY.fullmatch(before):
         raise UsageError(f"before = {before!r:.40}: expected the `older` value of a previous response")
     try:
-        async with compat.timeout(CONTROL_S):
+        async with asyncio.timeout(CONTROL_S):
             found = await answers.events(request.app[SYNCHRONIZER], wanted, after, before, max(1, limit))
     except (CommandRefused, *STALL) as error:
         raise web.HTTPServiceUnavailable(text=f"{str(error) or NO_ANSWER}\n") from None
@@ -328,7 +327,7 @@ async def _stream(request: web.Request) -> web.StreamResponse:
                 parts.append(_sse("tape", answers.to_json(events).encode(), identity))
             parts.append(_sse("status", frames.newest(loop.time()), identity))
             parts += [] if held else [_sse("again", b"{}", identity)]
-            async with compat.timeout(WRITE_S):
+            async with asyncio.timeout(WRITE_S):
                 await response.write(b"".join(parts))
             if not held:
                 return response
@@ -356,7 +355,7 @@ async def _send_result(
         job = None
     if job is not None and job.stage == "trained" and response.prepared:
         with suppress(ConnectionResetError, TimeoutError):
-            async with compat.timeout(SHUTDOWN_S / 2):
+            async with asyncio.timeout(SHUTDOWN_S / 2):
                 await response.write(_sse("status", frames.current(), identity))
 
 
@@ -381,7 +380,7 @@ async def _next_change(synchronizer: Synchronizer) -> None:
     await asyncio.sleep(REFRESH_S)
     synchronizer.changed.clear()
     with suppress(TimeoutError):
-        async with compat.timeout(REFRESH_S):  # ages and countdowns move without an event, too
+        async with asyncio.timeout(REFRESH_S):  # ages and countdowns move without an event, too
             await synchronizer.changed.wait()
 
 
@@ -416,7 +415,7 @@ async def _control(request: web.Request) -> web.Response:
         raise web.HTTPNotFound(text=f"actions: {', '.join(ACTIONS)}\n")
     details = await _details(request, action, synchronizer)
     try:
-        async with aclosing(connect(synchronizer.url, name="anabranch-page")) as redis, compat.timeout(CONTROL_S):
+        async with aclosing(connect(synchronizer.url, name="anabranch-page")) as redis, asyncio.timeout(CONTROL_S):
             await send_command(redis, synchronizer.keys, action, by="page", **details)
     except (CommandRefused, *STALL) as error:
         text = str(error) or NO_ANSWER
@@ -436,12 +435,12 @@ async def _details(request: web.Request, action: Action, synchronizer: Synchroni
     try:
         text = await request.json()
         details = {"key": text["key"], **({"value": text["value"]} if takes == "setting" else {})}
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise UsageError(f"{action}: a body like {example} is expected") from None
     if not isinstance(details["key"], str) or len(details["key"]) > LABEL_LIMIT:
         raise UsageError(f"{action}: a body like {example} is expected")
     if takes == "setting" and synchronizer.core is not None:
-        details["key"], details["value"] = setting(synchronizer.core.state.spec, **details)
+        synchronizer.core.state.spec.changed(**details)  # This raises for a wrong key or value.
     return details
 
 

@@ -45,7 +45,8 @@ def member_rules(keys: Keys, name: str) -> list[str]:
 
 
 def role_rules(keys: Keys) -> dict[str, list[str]]:
-    shown = (keys.spec, keys.lease, keys.epoch, keys.state, keys.ledger, keys.history, keys.broadcast, keys.tape)
+    """Return the ACL rules of each role."""
+    shown = (keys.spec, keys.lease, keys.epoch, keys.state, keys.ledger, keys.history, keys.broadcast, keys.event_log)
     reader = [*(f"%R~{key}" for key in (*shown, keys.control, *(f"{begins}*" for begins in keys.blobs)))]
     reader += ["-@all", "+@read", *_GREETING, "+info", "+time"]
     return {
@@ -78,6 +79,7 @@ async def renew_rules(redis: Redis, invitation: Invitation, also: Sequence[str] 
 
 
 async def invited(redis: Redis, run: str) -> list[Invitation]:
+    """List the run's invitations by name."""
     users: Any = await _acl(redis, "USERS")
     found = [Invitation.of_user(user.decode(errors="replace")) for user in users]
     return sorted((i for i in found if i is not None and i.run == run), key=lambda invitation: invitation.name)

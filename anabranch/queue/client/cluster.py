@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from threading import Lock
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakSet
 
 from redis.asyncio.connection import AbstractConnection
@@ -31,7 +31,6 @@ from redis.exceptions import (
 )
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from anabranch._util import compat
 from anabranch.errors import AnabranchError, UnsuitableServer
 from anabranch.queue.client.internals import socket_of
 from anabranch.queue.client.url import Address, RunUrl
@@ -43,7 +42,6 @@ _MAX_NODES = 100
 _SLOTS = 16384
 _MAX_PAYLOAD_SLOTS = 1 << 16
 
-T = TypeVar("T")
 
 Ask = Callable[[Address], Awaitable[str | None]]
 """Returns a node's CLUSTER NODES reply, or None if it is standalone or denies the command."""
@@ -180,6 +178,7 @@ class Slot:
 
 @lru_cache(maxsize=256)
 def slot_of(url: RunUrl, payload_slot: int = 0) -> Slot:
+    """Return the process-wide `Slot`."""
     return Slot(url.run, url.hosts, payload_slot)
 
 
@@ -264,12 +263,12 @@ class Following(AbstractConnection):
             await connection.disconnect(nowait=True)
         return reply.decode()
 
-    async def _unless_moved(self, doing: Coroutine[Any, Any, T]) -> T:
+    async def _unless_moved[T](self, doing: Coroutine[Any, Any, T]) -> T:
         """Wait for this node as long as the run is there."""
         loop = asyncio.get_running_loop()
         looking = list[asyncio.Task[None]]()
 
-        async def look(patience: compat.Timeout) -> None:
+        async def look(patience: asyncio.Timeout) -> None:
             while self.slot.node in (None, self._node):
                 if time.monotonic() - self.slot.asked_at >= ASK_S:
                     with suppress(RedisError, OSError, AnabranchError):
@@ -279,7 +278,7 @@ class Following(AbstractConnection):
             patience.reschedule(loop.time())
 
         try:
-            async with compat.timeout(None) as patience:
+            async with asyncio.timeout(None) as patience:
                 timer = loop.call_later(SILENT_S, lambda: looking.append(loop.create_task(look(patience))))
                 try:
                     return await doing
@@ -296,6 +295,7 @@ class Following(AbstractConnection):
 
 
 def following(kind: type[Any], slot: Slot, greet: Callable[[Any], Awaitable[None]]) -> type[Any]:
+    """Mix `Following` into a connection class."""
     return type("Following", (Following, kind), {"slot": slot, "kind": kind, "greet": staticmethod(greet)})
 
 

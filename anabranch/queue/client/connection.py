@@ -20,7 +20,6 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.utils import str_if_bytes
 
-from anabranch._util import compat
 from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, ServerUnreachable, WrongCertificate
 from anabranch.queue.client import internals
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
@@ -59,6 +58,7 @@ async def _greet(connection: Any) -> None:
 
 
 def _greet_plainly(connection: Any) -> None:
+    """Do the same as `_greet`, on a blocking connection."""
     try:
         connection.on_connect()
     except NoPermissionError:
@@ -163,6 +163,7 @@ class ServerInstance:
             raise ServerChanged("the server was restarted or replaced")
 
     def greet_plainly(self, connection: Any) -> None:
+        """Do the same as `greet`, on a blocking connection."""
         _greet_plainly(connection)
         connection.send_command("INFO", "server")
         try:
@@ -272,9 +273,9 @@ class ValueSizeLimit(NamedTuple):
 async def value_limit(redis: Redis) -> ValueSizeLimit | None:
     """Read the limit, or return None if it is unavailable."""
     try:
-        async with compat.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_S):
             found: Any = await redis.config_get("proto-max-bulk-len", "client-query-buffer-limit")
-    except (CommandRefused, RedisError, OSError):
+    except CommandRefused, RedisError, OSError:
         return None
     config = {str_if_bytes(name): int(str_if_bytes(value)) for name, value in found.items()}
     limits = [
@@ -323,7 +324,6 @@ def connect(
         most_bytes: The reply size above which `ReplyTooLong` is raised.
         node: A fixed cluster node. By default, the client follows the owner of the run or of `payload_slot`.
     """
-    internals.replace_timeouts()
     if node is not None:
         url = url.at(node)
     greet = _greet if instance is None else instance.greet

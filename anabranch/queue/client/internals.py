@@ -1,21 +1,19 @@
-"""All uses of redis-py's private attributes: sockets, timeouts, TLS, tunnels, and a limit for untrusted replies."""
+"""All uses of redis-py's private attributes: sockets, TLS, tunnels, and a limit for untrusted replies."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import ssl
-import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
 from redis.asyncio.connection import AbstractConnection, DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from anabranch._util import compat
 from anabranch.errors import ReplyTooLong
 from anabranch.queue.client.tls_contexts import TlsOptions, shared_context
 from anabranch.queue.client.url import Address
@@ -27,6 +25,7 @@ def socket_of(connection: Any) -> Any:
 
 
 def tls_of(connection: Any) -> Any:
+    """Return an asyncio connection's `ssl.SSLObject`."""
     return connection._writer.get_extra_info("ssl_object")
 
 
@@ -39,30 +38,6 @@ def without_library_name() -> dict[str, Any]:
     if "driver_info" in inspect.signature(AbstractConnection).parameters:
         return {"driver_info": None}
     return {"lib_name": None, "lib_version": None}
-
-
-@cache
-def replace_timeouts() -> None:
-    """On Python 3.10, give redis-py the timeout that it uses on newer versions.
-
-    `async_timeout` cancels its task and never takes that back. An enclosing timeout or task group would then take its
-    own cancellation for its caller's, and let it pass. redis-py lets such a timeout expire in many ordinary calls.
-    """
-    if sys.version_info < (3, 11):
-        for name, module in list(sys.modules.items()):
-            if name.startswith("redis.") and hasattr(module, "async_timeout"):
-                vars(module)["async_timeout"] = _redis_timeout
-
-
-@asynccontextmanager
-async def _redis_timeout(delay_s: float | None) -> AsyncIterator[compat.Timeout]:
-    try:
-        async with compat.timeout(delay_s) as limit:
-            yield limit
-    except TimeoutError:
-        if limit.expired():
-            raise asyncio.TimeoutError from None  # the class that redis-py catches
-        raise
 
 
 def with_checked_writes(kind: type[Any]) -> type[Any]:
@@ -103,6 +78,7 @@ def with_shared_tls(kind: type[Any], *, is_pinned: bool) -> type[Any]:
 
 
 def with_shared_tls_blocking(kind: type[Any], *, is_pinned: bool) -> type[Any]:
+    """Like `with_shared_tls`, for blocking connections."""
 
     class BlockingSharedTlsConnection(kind):  # type: ignore[misc]
         def _wrap_socket_with_ssl(self, sock: Any) -> Any:
@@ -123,6 +99,7 @@ def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> typ
 
 
 def tunneled_blocking(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
+    """Like `tunneled`, for blocking connections."""
 
     class BlockingTunneledConnection(kind):  # type: ignore[misc]
         def _connect(self) -> Any:

@@ -69,6 +69,7 @@ async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[st
 
 
 def loading(info: dict[str, Any]) -> str:
+    """Describe a server's loading progress."""
     done = float(info.get("loading_loaded_perc", 0))
     left_s = float(info.get("loading_eta_seconds", 0))
     return f"it is still loading its data, {done:.0f} % so far, about {left_s:.0f} s left"

@@ -8,11 +8,9 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import TypeVar
 
 from redis.exceptions import ResponseError
 
-from anabranch._util import compat
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.server_errors import is_passing, is_unanswered, words
 
@@ -22,8 +20,6 @@ REPLY_S = 15.0  # a server that has not answered by then is out; blocking reads 
 SILENT_S = 2.3  # silence is logged after this, but not treated as an outage
 #: Retryable errors. A `ResponseError` is retried only if it `is_passing`.
 STALL = (*OUTAGE, ResponseError)
-
-T = TypeVar("T")
 
 
 class Outages:
@@ -111,7 +107,7 @@ class Outages:
             self._noted.pop(who, None)
 
 
-async def persist(
+async def persist[T](
     action: Callable[[], Awaitable[T]],
     what: str,
     log: logging.Logger,
@@ -125,9 +121,7 @@ async def persist(
 
     `outages` deduplicates logging across tasks. `longest_s` lowers the backoff cap, before ±50 % jitter.
 
-    `timeout_s` bounds each try (None: the action bounds itself). It is asyncio's timeout, not redis-py's
-    `socket_timeout`: that one sends through `asyncio.wait_for`, which on Python 3.11 loses a cancellation that
-    arrives in the same turn of the loop as its result, and then a loop of commands never ends.
+    `timeout_s` bounds each try (None: the action bounds itself).
     """
     known = outages if outages is not None else Outages(log)
     who = object()
@@ -136,7 +130,7 @@ async def persist(
         while True:
             try:
                 with known.waiting(who, what) if timeout_s is not None else nullcontext():
-                    async with compat.timeout(timeout_s):
+                    async with asyncio.timeout(timeout_s):
                         result = await action()
             except STALL as error:
                 if isinstance(error, ResponseError) and not is_passing(error):

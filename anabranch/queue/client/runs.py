@@ -67,6 +67,7 @@ class MemberUsage:
 
 
 async def held_by_members(redis: Redis, keys: Keys) -> dict[str, MemberUsage]:
+    """Measure the payloads and heartbeats of each member."""
     found: dict[str, MemberUsage] = {}
     async for names in _names(redis, keys.everywhere):
         owners = {name: owner for name in names if (owner := _member(name, keys))}
@@ -92,6 +93,7 @@ async def unlink(redis: Redis, names: list[bytes]) -> None:
 
 
 async def remove_payloads(redis: Redis, keys: Keys) -> None:
+    """Delete a run's payloads from a server."""
     for prefix in keys.blobs:
         async for names in _names(redis, prefix):
             await unlink(redis, names)
@@ -118,6 +120,7 @@ async def clear_run(redis: Redis, keys: Keys) -> None:
 
 
 async def run_names(redis: Redis, beginning: str) -> set[str]:
+    """Return the runs whose names begin like this."""
     return {
         run_of(name.decode(errors="replace")) async for names in _names(redis, RUNS + beginning) for name in names
     }

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from importlib import resources
 from typing import TYPE_CHECKING, Any
 
+from anabranch._version import VERSION
 from anabranch.errors import AnabranchError, Fenced, ServerChanged
 from anabranch.queue.client.connection import at_once, at_slot
 from anabranch.queue.protocol.keys import blob_slot
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from anabranch.queue.protocol.messages import Claim
 
 WAIT_MS = 500  # time for a payload to replicate before the commit proceeds anyway
+LEASE_SUFFIX = f"@{VERSION}"  # follows the name of a lease's owner (`releases.py`)
 _ARGUMENTS = 2000  # per operation: Lua's unpack has a limited stack
 
 Value = bytes | str | int
@@ -107,6 +109,7 @@ class Transaction:
         self._add("trim", key, max_length)
 
     def drop_if_empty(self, key: str) -> None:
+        """Delete a stream that holds no entry."""
         self._add("drop_if_empty", key)
 
     def set(self, key: str, value: bytes) -> None:
@@ -173,7 +176,7 @@ class FencedWriter:
     def __init__(self, redis: Redis, keys: Keys, owner: str) -> None:
         self._redis = redis
         self._keys = keys
-        self._owner = owner
+        self._owner = owner + LEASE_SUFFIX
         self._write = redis.register_script(load_script("fenced_write"))
         self._acquire = redis.register_script(load_script("acquire_lease"))
         self._renew = redis.register_script(load_script("renew_lease"))
@@ -195,7 +198,7 @@ class FencedWriter:
             keys=[self._keys.lease, self._keys.epoch, self._keys.state], args=[self._owner, int(lease_s * 1000)]
         )
         if answer[0] != b"leader":
-            return LeaseHolder(answer[1].decode(), max(0, int(answer[2])) / 1000)
+            return LeaseHolder(answer[1].decode().removesuffix(LEASE_SUFFIX), max(0, int(answer[2])) / 1000)
         self.epoch = int(answer[1])
         self._number = 0
         self._unanswered = None

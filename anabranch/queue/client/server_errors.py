@@ -144,6 +144,7 @@ def out_of_reach(error: BaseException, silent: str = "no answer") -> str:
 
 
 def refused(error: RedisError, command: Sequence[Any]) -> CommandRefused:
+    """Format an error reply with its command and a remedy."""
     message = " ".join(str(error).split())
     code = code_of(error)
     if code in _CLUSTERS:
@@ -152,6 +153,7 @@ def refused(error: RedisError, command: Sequence[Any]) -> CommandRefused:
 
 
 def too_large(command: Sequence[Any], limit: int, setting: str) -> CommandRefused:
+    """Build the error for a value above the `limit` that `setting` imposes."""
     message = f"a value of {largest(command):,} bytes, and its {setting} allows {limit:,}"
     return CommandRefused(f"the server refuses {named(command)}: {message}; raise it (CONFIG SET {setting})")
 
@@ -176,6 +178,7 @@ def named(command: Sequence[Any]) -> str:
 
 
 def largest(command: Sequence[Any]) -> int:
+    """Return the size of a command's longest value, in bytes."""
     return max((memoryview(word).nbytes for word in command if isinstance(word, bytes | memoryview)), default=0)
 
 

@@ -15,13 +15,11 @@ from pydantic import ValidationError
 from anabranch.errors import ReplyTooLong, UsageError
 from anabranch.queue.client.scripts import load_script
 from anabranch.queue.protocol import messages
-from anabranch.spec import AUTO
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
     from anabranch.queue.protocol.keys import Keys
-    from anabranch.spec import RunSpec
 
 START = b"0-0"
 _COUNT = 256  # entries per stream and read: bounds what one reply can hold
@@ -55,8 +53,8 @@ class _Allowance:
         self._at = now
         return self._left > 0
 
-    def take(self) -> None:
-        self._left -= 1
+    def take(self, entries: float = 1.0) -> None:
+        self._left -= entries
 
     def is_whole(self) -> bool:
         return self.any_left() and self._left >= self.SAVED_S * self._per_s
@@ -86,6 +84,11 @@ class StreamReader:
             # Keep depleted buckets, so that rejoining does not reset the limit.
             self._allowances = {s: a for s, a in self._allowances.items() if s in self._cursors or not a.is_whole()}
             self._allowances[stream] = _Allowance(self._most_per_s)
+
+    def refund(self, stream: str, share: float) -> None:
+        """Let this share of an entry that has been read not count against its stream's limit."""
+        if stream in self._allowances:
+            self._allowances[stream].take(-share)
 
     def rewind(self, stream: str, after: bytes) -> None:
         self._cursors[stream] = after
@@ -151,6 +154,7 @@ class StreamReader:
 
 
 def order(entry_id: bytes) -> tuple[int, int]:
+    """Return a stream entry's id in a form that can be sorted."""
     milliseconds, _, sequence = entry_id.partition(b"-")
     return int(milliseconds), int(sequence or 0)
 
@@ -161,14 +165,6 @@ async def last_id(redis: Redis, stream: str) -> bytes:
     if items:
         return bytes(items[0][0])
     return START
-
-
-def setting(spec: RunSpec, key: str, value: Any) -> tuple[str, Any]:
-    """Validate a `set` command and convert it to its wire form. Raises `SpecError`."""
-    spec.changed(key, value)
-    if key == "rounds.adaptive":  # Schemas before 5 have no booleans, so express it through H.
-        return "rounds.inner_steps", AUTO if value else spec.rounds.inner_steps
-    return key, value
 
 
 async def send_command(

@@ -134,16 +134,19 @@ class RunUrl:
         return tuple((place.hostname, place.port or _PORT) for place in places if place.hostname)
 
     def at(self, node: Address) -> RunUrl:
+        """Return the URL of one cluster node."""
         parts = urlsplit(self.server)
         host = f"[{node[0]}]" if ":" in node[0] else node[0]
         user, at, _ = parts.netloc.rpartition("@")
         return replace(self, server=urlunsplit(parts._replace(netloc=f"{user}{at}{host}:{node[1]}")), others="")
 
     def published(self, public_url: str, cert: str) -> RunUrl:
+        """Return the URL that reaches this run through a gateway at an HTTP or HTTPS address."""
         return RunUrl.parse(str(replace(self, gateway=public_url.replace("http", "ws", 1), cert=cert)))
 
     @property
     def invitation(self) -> Invitation | None:
+        """The invitation encoded in the user name, if any."""
         found = Invitation.of_user(unquote(urlsplit(self.server).username or ""))
         if found is not None and found.run == self.run:
             return found
@@ -245,6 +248,7 @@ def without_secret(address: str) -> str:
 
 
 def without_passwords(text: str) -> str:
+    """Redact the passwords of all URLs in a message."""
     return _PASSWORD.sub(r"\1***@", text)
 
 
@@ -282,6 +286,7 @@ def _check_network(host: str | None, path: str, text: str) -> None:
 
 
 def _check_other(place: str, text: str) -> None:
+    """Validate an additional cluster host."""
     try:
         host = urlsplit(f"//{place}").hostname
     except ValueError:  # an unclosed [ of an IPv6 address

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from pydantic import BaseModel, ValidationError
 
-from anabranch._util import compat
 from anabranch.errors import AnabranchError, CommandRefused, MalformedMessage
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.protocol.host import IDLE, SILENT_S, Announcement, Answer, Notice, Visit
@@ -17,13 +17,12 @@ from anabranch.queue.protocol.keys import Keys
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-M = TypeVar("M", bound=BaseModel)
 
 LEAVE_S = 2.0  # after which the host is left to notice the silence
 
 
 async def read_notice(redis: Redis, keys: Keys) -> Notice | None:
-    """Return None if the run has no host: its synchronizer is on its own, or of an earlier release."""
+    """Return None if the run has no host: its synchronizer is on its own."""
     try:
         return _parse(Notice, await redis.get(keys.host))
     except CommandRefused as error:
@@ -54,13 +53,13 @@ class Visitor:
 
     async def leave(self) -> None:
         with suppress(CommandRefused, *STALL):
-            async with compat.timeout(LEAVE_S):
+            async with asyncio.timeout(LEAVE_S):
                 await self._redis.unlink(self._keys.visit(self._id))
                 await self._redis.publish(self._keys.visits, self._id)
 
 
 class Announcer:
-    """Tells the host about the machines of `launch --on`. A host of an earlier release does not listen."""
+    """Tells the host about the machines of `launch --on`."""
 
     def __init__(self, redis: Redis, keys: Keys, announcement_id: str) -> None:
         self._redis = redis
@@ -73,12 +72,12 @@ class Announcer:
 
     async def withdraw(self) -> None:
         with suppress(AnabranchError, *STALL):
-            async with compat.timeout(LEAVE_S):
+            async with asyncio.timeout(LEAVE_S):
                 await self._redis.unlink(self._keys.visit(self._id))
                 await self._redis.publish(self._keys.announcements, self._id)
 
 
-def _parse(kind: type[M], data: bytes | str | None) -> M | None:
+def _parse[M: BaseModel](kind: type[M], data: bytes | str | None) -> M | None:
     try:
         if data is None:
             return None

@@ -45,7 +45,7 @@ class SnapshotClient:
         self._outages = outages
         self._holders = holders
         self._blobs = RedisBlobs(redis, keys)
-        self._silent: set[str] = set()  # such as a host of an earlier release
+        self._silent: set[str] = set()  # the holders that have not answered in time
         self._piece_bytes = MIN_PIECE_BYTES
         self._rest_until = 0.0
 

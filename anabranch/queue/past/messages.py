@@ -7,7 +7,6 @@ the payloads' keys, which is all that an invitation may write.
 from __future__ import annotations
 
 import re
-from typing import TypeVar
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -18,7 +17,6 @@ TTL_S = 60
 MAX_PIECE_BYTES = 1 << 24
 
 _PAUSE_FACT = re.compile(r"pause at (\d{1,18})")
-M = TypeVar("M", bound=BaseModel)
 
 
 def pause_fact(position: int) -> str:
@@ -27,6 +25,7 @@ def pause_fact(position: int) -> str:
 
 
 def position_of(fact: str) -> int | None:
+    """Return the position in the key of a `pause_fact`, or None for any other key."""
     found = _PAUSE_FACT.fullmatch(fact)
     return int(found[1]) if found else None
 
@@ -47,11 +46,11 @@ class SnapshotReply(BaseModel):
     piece: Claim | None = None
 
 
-def parse(kind: type[M], data: object) -> M | None:
+def parse[M: BaseModel](kind: type[M], data: object) -> M | None:
     """Return None for a missing or damaged value."""
     if not isinstance(data, bytes):
         return None
     try:
         return kind.model_validate(unpack(data))
-    except (MalformedMessage, ValidationError):
+    except MalformedMessage, ValidationError:
         return None

@@ -11,7 +11,6 @@ from functools import partial
 
 from redis.asyncio import Redis
 
-from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
@@ -62,7 +61,7 @@ class SnapshotServer:
                 await asyncio.sleep(LONGEST_S)
 
     async def _answer(self, worker: str, blobs: RedisBlobs) -> None:
-        async with compat.timeout(REPLY_S):
+        async with asyncio.timeout(REPLY_S):
             request = parse(SnapshotRequest, await self.redis.get(self.keys.snapshot_request(worker)))
             if request is None or self._answered.get(worker) == request.id:
                 return
@@ -76,7 +75,7 @@ class SnapshotServer:
         elif data := await self._read(request):
             reply.piece = await blobs.put(self.name, memoryview(data), "msgpack", ttl_s=TTL_S)
             self._pieces[worker] = reply.piece
-        async with compat.timeout(REPLY_S):
+        async with asyncio.timeout(REPLY_S):
             await self.redis.set(self.keys.snapshot_reply(self.name, worker), pack(reply.model_dump()), ex=TTL_S)
         self._answered[worker] = request.id
         self._active_until = time.monotonic() + ACTIVE_S

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -18,7 +18,6 @@ import numpy as np
 from blake3 import blake3
 from redis.exceptions import RedisError
 
-from anabranch._util import compat
 from anabranch._util.loops import INLINE_BYTES, off_loop, run_all
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerError
 from anabranch.queue.client.connection import MIN_BULK_BYTES, at_once, at_slot, extra_slots_of, value_limit, wires_of
@@ -68,6 +67,7 @@ def make_claim(
 
 
 def digest_of(data: memoryview, chunk_bytes: int) -> bytes:
+    """Compute the digest that a blob reference would have with this chunk size."""
     return _hash(b"".join(_hash(part) for part in _chunks(data.cast("B"), chunk_bytes)))
 
 
@@ -169,6 +169,7 @@ class RedisBlobs:
     async def _store(
         self, keys: list[str], parts: list[memoryview], ttl_s: float, hashes: list[bytes] | None = None
     ) -> None:
+        """Upload the chunks and append their hashes to `hashes`."""
         ttl_ms = int(ttl_s * 1000)
 
         def job(number: int) -> wire.Job:
@@ -208,6 +209,7 @@ class RedisBlobs:
         return buffer
 
     async def _load(self, claim: Claim, buffer: memoryview, numbers: Sequence[int], keep_s: float) -> None:
+        """Download and verify these chunks of a blob."""
         chunks = list(
             zip(chunk_keys(self._keys, claim), _chunks(buffer, claim.chunk_bytes), claim.hashes, strict=True)
         )
@@ -243,7 +245,7 @@ class RedisBlobs:
         slots = asyncio.Semaphore(_CONCURRENT)
 
         async def one(number: int) -> None:
-            async with slots, compat.timeout(_CHUNK_S):
+            async with slots, asyncio.timeout(_CHUNK_S):
                 await plainly(number)
 
         await run_all(map(one, left), "blob chunk")
@@ -264,6 +266,7 @@ class RedisBlobs:
         return bytes(data)
 
     async def has(self, claim: Claim) -> bool:
+        """Whether the server has every chunk of this blob."""
         there = self._at(blob_slot(claim.id))
         return all(await at_once(there._redis, [("EXISTS", key) for key in chunk_keys(self._keys, claim)]))
 
@@ -294,7 +297,7 @@ class RedisBlobs:
                 await asyncio.sleep(ttl_s / _REFRESHES)
                 # The transfer itself reports server and permission errors.
                 with suppress(RedisError, OSError, ServerError):
-                    async with compat.timeout(ttl_s / _REFRESHES):
+                    async with asyncio.timeout(ttl_s / _REFRESHES):
                         await self._expire(keys(), ttl_s, longer=True)
 
         refreshing = asyncio.create_task(refresh(), name="refresh payload TTLs")
@@ -308,8 +311,13 @@ class RedisBlobs:
         rest = (int(ttl_s * 1000), *(("GT",) if longer else ()))
         return all(await at_once(self._redis, [("PEXPIRE", key, *rest) for key in keys]))
 
-    async def delete(self, claim: Claim) -> None:
-        await self._at(blob_slot(claim.id))._redis.unlink(*chunk_keys(self._keys, claim))
+    async def delete(self, *claims: Claim) -> None:
+        """Delete these blobs, with one command for each payload slot."""
+        keys = defaultdict[int, list[str]](list)
+        for claim in claims:
+            keys[blob_slot(claim.id)] += chunk_keys(self._keys, claim)
+        for slot, names in keys.items():
+            await self._at(slot)._redis.unlink(*names)
 
 
 def _chunks(data: memoryview, chunk_bytes: int) -> list[memoryview]:

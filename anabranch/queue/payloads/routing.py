@@ -6,11 +6,11 @@ therefore needs no disk and may fail at any time. It never holds the model or th
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
-from anabranch._util import compat
 from anabranch.errors import BlobMissing, ServerError
 from anabranch.queue.client.retries import STALL, Outages
 from anabranch.queue.payloads.blobs import RedisBlobs
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from anabranch.queue.protocol.messages import Claim
 
-T = TypeVar("T")
 
 ANSWER_S = 3.0  # ping timeout
 AGAIN_S = 30.0  # how long a failed server is bypassed
@@ -48,16 +47,24 @@ class Payloads:
             return found
         return await self.own.get(claim, limit_bytes)
 
+    async def get_anywhere(self, claim: Claim, limit_bytes: int) -> memoryview:
+        """As `get`, but also ask a server that is being bypassed. This is for a payload that nobody sends again."""
+        try:
+            return await self.get(claim, limit_bytes)
+        except BlobMissing:
+            self._again_at = 0.0
+            return await self.get(claim, limit_bytes)
+
     async def refresh(self, claim: Claim, ttl_s: float) -> bool:
         """Restart the TTL; False if a chunk is gone."""
         there = await self._elsewhere(lambda blobs: blobs.refresh(claim, ttl_s))
         return there or await self.own.refresh(claim, ttl_s)
 
-    async def delete(self, claim: Claim) -> None:
-        await self._elsewhere(lambda blobs: blobs.delete(claim))
-        await self.own.delete(claim)
+    async def delete(self, *claims: Claim) -> None:
+        await self._elsewhere(lambda blobs: blobs.delete(*claims))
+        await self.own.delete(*claims)
 
-    async def _elsewhere(self, action: Callable[[RedisBlobs], Awaitable[T]]) -> T | None:
+    async def _elsewhere[T](self, action: Callable[[RedisBlobs], Awaitable[T]]) -> T | None:
         """Try the second server; None if that does not work."""
         blobs = await self._other()
         if blobs is None:
@@ -77,7 +84,7 @@ class Payloads:
         redis, blobs = self._apart
         if not self._well:
             try:
-                async with compat.timeout(ANSWER_S):
+                async with asyncio.timeout(ANSWER_S):
                     await redis.ping()
             except _TROUBLE as error:
                 self._leave_alone(error)

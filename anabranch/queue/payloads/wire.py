@@ -21,7 +21,6 @@ from typing import Any
 import redis
 from redis.exceptions import RedisError
 
-from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread
 from anabranch.queue.client.internals import socket_of, without_library_name
 from anabranch.queue.client.url import Address, RunUrl, bytes_per_s
@@ -117,6 +116,7 @@ class Wires:
         self._throttles = other._throttles
 
     def leave(self, node: Address) -> None:
+        """Abort transfers to other nodes."""
         for wire in self._wires:
             if wire.node not in (None, node):
                 wire.give_up()
@@ -128,7 +128,7 @@ class Wires:
         slots = self._upload_slots if is_upload else self._download_slots
         loop = asyncio.get_running_loop()
         try:
-            async with compat.timeout(None) as patience, compat.TaskGroup() as group:
+            async with asyncio.timeout(None) as patience, asyncio.TaskGroup() as group:
 
                 def progress() -> None:
                     """Restart the timeout, which excludes the initial wait for a free wire."""
@@ -240,7 +240,7 @@ class Wire:
         try:
             self._connection.connect()  # no-op if already connected
             return job(self)
-        except (RedisError, OSError):
+        except RedisError, OSError:
             return False
 
     def _connected(self, connection: Any) -> None:
@@ -259,6 +259,7 @@ class Wire:
 
     @property
     def node(self) -> Address | None:
+        """The connected address, or None."""
         if socket_of(self._connection) is None:
             return None
         return (self._connection.host, self._connection.port)

@@ -4,7 +4,6 @@ A program stores a `Visit` under its own key, and publishes that key's suffix ag
 The launcher's visit says that a program is there. A script's visit has a `AssignmentRequest`, which the host answers.
 The launcher of `launch --on` stores an `Announcement` in the same way, but publishes on a channel of its own, so that
 no host takes it for a waiting program.
-Unknown fields are ignored, so that a later release may add some.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ class Notice(_HostMessageBase):
     salt: Text = ""  # of the host's random draws (`launch/local/seeds.py`)
     draws: dict[int, Count] = {}  # of the latest jobs, by number
     running_draw: Count = 0  # of the job that has workers now
-    spent_draws: list[Count] = []  # that no further launch gets. Before release 0.13, a host lists none.
+    spent_draws: list[Count] = []  # that no further launch gets.
     group_draws: dict[Text, Count] = {}  # by `Outline.draw_group`
 
 

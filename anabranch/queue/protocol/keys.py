@@ -66,6 +66,7 @@ SPECS = PREFIX + "{*/0}:spec"  # every run's definition, as a pattern
 
 
 def run_of(key: str) -> str:
+    """Return the run that a key belongs to."""
     return key.removeprefix(PREFIX + "{").rpartition("/")[0]
 
 
@@ -96,7 +97,7 @@ class Keys:
         self.state = self.prefix + "state"
         self.ledger = self.prefix + "ledger"
         self.broadcast = self.prefix + "broadcast"
-        self.tape = self.prefix + "tape"
+        self.event_log = self.prefix + "tape"
         self.history = self.prefix + "history"
         self.control = self.prefix + "control"
         self.knock = self.prefix + "knock"
@@ -141,6 +142,7 @@ class Keys:
         return f"{self.at(blob_slot(blob_id))}blob:{owner}:{blob_id}:{chunk}"
 
     def at(self, slot: int) -> str:
+        """Return the key prefix of a payload slot."""
         if slot:
             return f"{self.everywhere}{slot:04x}}}:"
         return self.prefix

@@ -3,9 +3,11 @@
 An envelope is a msgpack map `{s: schema version, t: type, r: run, b: body, g: signature}`. The body is nested
 msgpack, so that a signature (reserved, empty) can cover its exact bytes. Sizes are checked before decoding.
 
-Readers accept schemas from `OLDEST_SCHEMA` on, and reject unknown fields and types. Writers use the oldest sufficient
-schema, at most the run's (`RunRecord.schema`), so that adjacent releases interoperate. To add a schema, raise
-`SCHEMA` and mark new messages with `introduced`, new fields with `since`, and new nested fields with `Later`.
+All processes of a run have the same release (`queue/client/releases.py`), and write only its `SCHEMA`. Readers reject
+unknown fields and types. Raise `SCHEMA` whenever a message changes.
+
+A run's server also stores messages, which must open after an upgrade. A field at its default is left out, so give
+each new field a default, and never change a default or a field's name. `decode` can then read every earlier schema.
 
 The stored state that members read consists of messages too. Tensors are sent as blobs, referenced by a `Claim`.
 """
@@ -13,21 +15,19 @@ The stored state that members read consists of messages too. Tensors are sent as
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from functools import cache
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from enum import StrEnum
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import msgpack
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_serializer, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from anabranch._util.compat import Self, StrEnum
 from anabranch._version import VERSION
 from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 17
-OLDEST_SCHEMA = 1
+SCHEMA = 18
+FIRST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
 
@@ -56,9 +56,6 @@ Nonce = Annotated[bytes, Field(min_length=16, max_length=16)]
 Seconds = Annotated[float, Field(ge=0, le=1e12, allow_inf_nan=False)]
 Loss = Annotated[float, Field(allow_inf_nan=False)] | None
 Role = Literal["worker", "evaluator"]
-V = TypeVar("V")
-_LATER = "omitted when empty, for older schemas"
-Later = Annotated[V, _LATER]  # Its class must derive from `_Extended`.
 SAMPLE_LIMIT = 1000  # characters of generated text
 Prompt = Annotated[str, Field(max_length=PROMPT_LIMIT)]
 MAX_LOGGED = 16  # custom metrics per member
@@ -69,29 +66,10 @@ class _StrictMessageBase(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
-class _Extended(_StrictMessageBase):
-    """Base class that omits `Later` fields at their defaults, as `Field(exclude_if=...)` does from pydantic 2.12."""
-
-    @model_serializer(mode="wrap")
-    def _without_empty_fields(self, serialize: Callable[[Self], dict[str, Any]]) -> Any:
-        fields = serialize(self)
-        for name in _later_fields(type(self)):
-            if not getattr(self, name):
-                fields.pop(name, None)
-        return fields
-
-
-@cache
-def _later_fields(body: type[_StrictMessageBase]) -> list[str]:
-    return [name for name, field in body.model_fields.items() if _LATER in field.metadata]
-
-
 class Message(_StrictMessageBase):
     """Base class of the messages between workers, operators and the synchronizer: the bodies of envelopes."""
 
     type: ClassVar[str]  # the envelope's type tag; defaults to the class name in snake case
-    introduced: ClassVar[int] = 1  # the first schema that has this message
-    since: ClassVar[dict[str, int]] = {}  # fields that older schemas do not have, and the first that has them
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -157,7 +135,7 @@ Response = Literal["", "unknown", "linear", "normalized"]
 TunedRates = Annotated[list[Rate], Field(max_length=MAX_TUNED_RATES)]  # Prodigy's `d`, for each such optimizer
 
 
-class JobRecipe(_Extended):
+class JobRecipe(_StrictMessageBase):
     """A job's length and batch on one machine. An item is an example, or a micro-batch of a custom batch sampler."""
 
     steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`, or an unchanged loop
@@ -165,10 +143,28 @@ class JobRecipe(_Extended):
     epoch_steps: Count = 0  # 0 for a stream
     start: Count = 0  # the step at which the first worker resumed from its own checkpoint
     seed: Count = 0  # of the data order
-    averaged: Later[bool] = False  # from schema 8: the workers scale their steps for a plain mean of the updates
-    sliced: Later[bool] = False  # from schema 11: the stored name of `is_unchanged_loop`
-    response: Later[Response] = ""  # from schema 14; "" if the optimizers were not tried
-    plain: Later[bool] = False  # from schema 17: merges do not `lift`, and the workers weigh the tokens themselves
+    averaged: bool = False  # the workers scale their steps for a plain mean of the updates
+    sliced: bool = False  # the stored name of `is_unchanged_loop`
+    response: Response = ""  # "" if the optimizers were not tried
+    plain: bool = False  # merges do not `lift`, and the workers weigh the tokens themselves
+    lockstep: bool = False  # the workers sum their gradients in every step, and no round merges anything
+    method_reason: Text = ""  # why the job has lockstep, or why it makes local steps
+    accumulation: Items = 1  # the batches of an unchanged loop's first step
+
+    @property
+    def step_items(self) -> int:
+        """The items that a deal in lockstep divides."""
+        return self.batch * self.accumulation
+
+    def has_steps_after(self, step: int) -> bool:
+        """An unchanged loop has, until its script ends."""
+        return self.is_unchanged_loop or step < self.steps
+
+    @property
+    def method_sentence(self) -> str:
+        """Tell the user whether the job has lockstep or local steps, and why."""
+        method = "sum their gradients in every step (lockstep)" if self.lockstep else "make local steps"
+        return f"the workers {method}" + (f", because {self.method_reason}" if self.method_reason else "")
 
     @property
     def is_unchanged_loop(self) -> bool:
@@ -181,7 +177,7 @@ class JobRecipe(_Extended):
 
     @model_validator(mode="after")
     def _fits_a_lease(self) -> Self:
-        # An unchanged loop has a start only on the moved host of a `launch --on`, whose workers have its release.
+        # An unchanged loop has a start only on the moved host of a `launch --on`.
         if max(self.steps, self.start) * self.batch > 2**44 or (
             self.start > self.steps and not self.is_unchanged_loop
         ):
@@ -193,7 +189,7 @@ class JobRecipe(_Extended):
 SLOW_PAUSE_S = 1.0
 
 
-class LoopTimes(_Extended):
+class LoopTimes(_StrictMessageBase):
     """A worker's report of where its time has gone since it joined. Outside an unchanged loop, a batch is a step."""
 
     batches: Count  # of the script, which it has passed in that time
@@ -201,25 +197,25 @@ class LoopTimes(_Extended):
     script_s: Seconds  # of that time, in the script's own evaluations and saves
     wait_s: Seconds  # for the merged weights, in the last pause for which it has trained
     pause_batches: Count  # between its last two pauses, or since the last one if that is more
-    saved_s: Later[Seconds] = 0.0  # from schema 16: its time for the evaluation batches that others have computed
-    pauses: Later[Count] = 0  # from schema 16: those that have ended, at distinct positions
-    evaluation_s: Later[Seconds] = 0.0  # from schema 16: `script_s` and `saved_s` per pause, in the last few of them
+    saved_s: Seconds = 0.0  # its time for the evaluation batches that others have computed
+    pauses: Count = 0  # those that have ended, at distinct positions
+    evaluation_s: Seconds = 0.0  # `script_s` and `saved_s` per pause, in the last few of them
 
 
-class ScriptPace(_Extended):
+class ScriptPace(_StrictMessageBase):
     """The position and timing that a worker of an unchanged loop reports. A position counts training batches."""
 
     position: Count
     missed: Count = 0  # batches that it has passed without training them
     overhead: Rate = 0.0  # the time that a batch takes whatever its size, in items
-    accumulation: Later[Count] = 0  # from schema 12: the batches of one step; 0 if the worker cannot take turns
-    repeat_s: Later[Seconds] = 0.0  # from schema 12: the time in which it passes through another worker's batch
-    times: Later[LoopTimes | None] = None  # from schema 14
-    expected_batches: Later[Count] = 0  # from schema 16, and then at least 1: its final position, estimated low
-    revealed_batches: Later[Count] = 0  # from schema 16, for display: the end of its progress bar or schedule
+    accumulation: Count = 0  # the batches of one step; 0 if the worker cannot take turns
+    repeat_s: Seconds = 0.0  # the time in which it passes through another worker's batch
+    times: LoopTimes | None = None
+    expected_batches: Count = 0  # its final position, estimated low; at least 1
+    revealed_batches: Count = 0  # for display: the end of its progress bar or schedule
 
 
-class Capacity(_Extended):
+class Capacity(_StrictMessageBase):
     """A worker's report of the batch sizes that it can train, in items, and of its measured speed."""
 
     least: Items  # A smaller step would be unsafe, or hardly faster.
@@ -227,14 +223,14 @@ class Capacity(_Extended):
     grain: Items  # Steps are multiples of this.
     items_per_s: Rate = 0.0  # 0 before its first measurement
     alone_per_s: Rate = 0.0  # with the recipe's whole batch
-    noise: Later[Rate] = 0.0  # from schema 9: the items whose mean gradient is half noise; 0 if unknown
-    pace: Later[ScriptPace | None] = None  # from schema 11: in an unchanged loop
-    tuned_rates: Later[TunedRates] = []  # from schema 14
-    scale_invariant: Later[bool] = False  # from schema 14: normalizations keep the steps of its SGD stable
-    damps_stride: Later[bool] = False  # from schema 15: it also protects that model's other tensors
-    rate_headroom: Later[Rate] = 0.0  # from schema 15: its highest learning rate, divided by the present one
-    expected_workers: Later[Count] = 0  # from schema 15: those that its launcher has started
-    times: Later[LoopTimes | None] = None  # from schema 16: under a trainer or `share`
+    noise: Rate = 0.0  # the items whose mean gradient is half noise; 0 if unknown
+    pace: ScriptPace | None = None  # in an unchanged loop
+    tuned_rates: TunedRates = []
+    scale_invariant: bool = False  # normalizations keep the steps of its SGD stable
+    damps_stride: bool = False  # it also protects that model's other tensors
+    rate_headroom: Rate = 0.0  # its highest learning rate, divided by the present one
+    expected_workers: Count = 0  # those that its launcher has started
+    times: LoopTimes | None = None  # under a trainer or `share`
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]
@@ -246,8 +242,6 @@ Holding = Annotated[list[RangeProgress], Field(max_length=256)]
 
 class Register(Message):
     """A worker's or evaluator's request to join the run. `nonce` tells two processes with one name apart."""
-
-    since: ClassVar[dict[str, int]] = {"task": 2, "evaluates": 4, "quantization": 5, "step": 7, "beside": 7}
 
     nonce: Nonce
     name: Name
@@ -265,10 +259,8 @@ class Register(Message):
 
 
 class Contribution(Message):
-    """A pseudo-gradient for one fragment: an answer to a call, valid while its base is current, or a pushed update
-    (`parcel`), merged into the version that is current on arrival."""
-
-    since: ClassVar[dict[str, int]] = {"parcel": 2}
+    """A pseudo-gradient for one fragment: an answer to a call, valid while its base is current, or a pushed update,
+    merged into the version that is current on arrival."""
 
     incarnation: Count
     fragment: Count
@@ -281,17 +273,22 @@ class Contribution(Message):
     loss: Loss = None
     figures: Figures
     claim: Claim
-    parcel: Count = 0  # per-fragment sequence number of an incremental pushed update; 0 for an answer
+    parcel: Count = 0  # the stored name of `push_number`
+
+    @property
+    def push_number(self) -> int:
+        """The number of a pushed update among those of its fragment, from 1. An answer has 0."""
+        return self.parcel
 
     @property
     def key(self) -> tuple[int, int, int]:
         """The identity that verdicts use: fragment, base (0 if pushed), and pushed update number."""
-        return self.fragment, 0 if self.parcel else self.base, self.parcel
+        return self.fragment, 0 if self.push_number else self.base, self.push_number
 
     @property
     def number(self) -> int:
         """The key in the outcome history: the pushed update number, or an answer's base version."""
-        return self.parcel or self.base
+        return self.push_number or self.base
 
 
 class Decline(Message):
@@ -307,8 +304,6 @@ class Init(Message):
     """The initial model, from the worker that was asked. The layout and references may be large, so they are
     blobs."""
 
-    since: ClassVar[dict[str, int]] = {"description": 2}
-
     incarnation: Count
     layout: Claim
     fragments: Claim  # msgpack list of one claim per fragment
@@ -320,8 +315,6 @@ ANY_DATASET = "0" * 16  # the fingerprint of a script's dataset, whose content t
 
 class RangeRequest(Message):
     """A worker's request for more ranges of the dataset. The first `recipe` that arrives becomes the run's job."""
-
-    since: ClassVar[dict[str, int]] = {"recipe": 5, "capacity": 5, "own_data": 5, "initial": 10}
 
     incarnation: Count
     items: Annotated[int, Field(ge=1, le=2**53)]
@@ -336,8 +329,6 @@ class RangeRequest(Message):
 
 class JobReport(Message):
     """A script's evaluation at a `step` of the job, its early stop, or its request for the best model."""
-
-    introduced = 5
 
     incarnation: Count
     what: Literal["evaluating", "evaluated", "stop", "best"]
@@ -355,9 +346,6 @@ FactValue = Annotated[bytes, Field(max_length=FACT_LIMIT)]
 class Proposal(Message):
     """A worker's value for a key that the job shares. The run keeps the first one, and answers with `Facts`."""
 
-    introduced = 6
-    since: ClassVar[dict[str, int]] = {"transient": 9}
-
     incarnation: Count
     key: FactKey
     value: FactValue
@@ -367,8 +355,6 @@ class Proposal(Message):
 
 class FactsRequest(Message):
     """A worker's request for one page of the job's shared key-value facts."""
-
-    introduced = 6
 
     incarnation: Count
     page: Count
@@ -393,8 +379,6 @@ class StateOffer(Message):
 class Evaluated(Message):
     """The answer to `Evaluate`: a held-out loss, or the `reason` why there is none."""
 
-    introduced = 4
-
     incarnation: Count
     tokens: Count  # as in the request
     loss: Loss = None
@@ -417,11 +401,6 @@ class Farewell(Message):
 
 class Progress(Message):
     """A worker's heartbeat with its metrics, sent 1 to 10 times per second. Lists have one item per fragment."""
-
-    since: ClassVar[dict[str, int]] = {
-        "transfer_s": 2, "diverged": 2, "evaluating": 4, "learning_rate": 4, "capacity": 5,
-        "uploading": 14, "downloading": 14, "loading": 14,
-    }  # fmt: skip
 
     incarnation: Count
     steps: Count
@@ -465,16 +444,17 @@ class Welcome(Message):
     incarnation: Count
 
 
-FULL = "the run is full"  # prefix of a refusal that lasts until a member leaves
-
-
 class Refused(Message):
-    """The synchronizer's rejection of a request to join the run."""
+    """The synchronizer's rejection of a request to join the run, or its order to leave.
+
+    It also tells a worker of another release which one to install, so its envelope has the `FIRST_SCHEMA`.
+    """
 
     name: Name
     nonce: Nonce
     reason: Text
     retry: bool  # may succeed later (the name is still in use)
+    is_full: bool = False  # The refusal lasts until another member leaves.
 
 
 class Closed(Message):
@@ -484,11 +464,11 @@ class Closed(Message):
     reason: Text
 
 
-class SendInit(Message, _Extended):
+class SendInit(Message):
     """Asks one worker to upload its weights as the run's initial model (version 0)."""
 
     incarnation: Count
-    together: Later[list[Name]] = []  # from schema 10: the workers that divide the upload, with this one last
+    together: list[Name] = []  # the workers that divide the upload, with this one last
 
 
 class SendState(Message):
@@ -513,10 +493,8 @@ class Born(Message):
     timeline: Label
 
 
-class Call(Message, _Extended):
+class Call(Message):
     """The synchronizer's request for the workers' updates of one fragment on version `base`. It opens a round."""
-
-    since: ClassVar[dict[str, int]] = {"distant": 2}
 
     round: Count
     fragment: Count
@@ -524,7 +502,7 @@ class Call(Message, _Extended):
     base: Count
     called: list[int]  # incarnations
     deferred: list[int] = []  # adopt nothing before they are recalled, or a later call does not list them
-    distant: Later[list[int]] = []  # incarnations in push mode, until a later call omits them
+    distant: list[int] = []  # incarnations in push mode, until a later call omits them
 
 
 class Rejection(StrEnum):
@@ -545,22 +523,25 @@ class Rejection(StrEnum):
         return self in (Rejection.LATE, Rejection.STALE)
 
 
-class Verdict(_Extended):
+class Verdict(_StrictMessageBase):
     """The outcome of one contribution, with the `tokens` that the synchronizer credited."""
 
     incarnation: Count
     fragment: Count
-    base: Count  # of an answer; 0 for a parcel
+    base: Count  # of an answer; 0 for a pushed update
     applied: bool
     tokens: Count
     reason: Text = ""
-    parcel: Later[int] = 0  # number of the pushed update; 0 for an answer
+    parcel: int = 0  # the stored name of `push_number`
+
+    @property
+    def push_number(self) -> int:
+        """The `push_number` of the contribution."""
+        return self.parcel
 
 
-class Merged(Message, _Extended):
+class Merged(Message):
     """Announces that a round has closed and that its fragment has a new version, both in one entry."""
-
-    since: ClassVar[dict[str, int]] = {"difference": 2}
 
     round: Count
     fragment: Count
@@ -571,7 +552,7 @@ class Merged(Message, _Extended):
     verdicts: list[Verdict]
     tokens: Count  # global tokens applied so far, parameter-weighted: drives learning-rate schedules
     reason: Text
-    difference: Later[Claim | None] = None  # difference from the previous version; None: fetch it in full
+    difference: Claim | None = None  # difference from the previous version; None: fetch it in full
 
 
 class Verdicts(Message):
@@ -592,12 +573,15 @@ class Abandoned(Message):
 class Resend(Message):
     """Asks a worker to send a contribution again, because its payload is gone."""
 
-    since: ClassVar[dict[str, int]] = {"parcel": 2}
-
     incarnation: Count
     fragment: Count
     base: Count  # as in a verdict
-    parcel: Count = 0
+    parcel: Count = 0  # the stored name of `push_number`
+
+    @property
+    def push_number(self) -> int:
+        """The `push_number` of the contribution."""
+        return self.parcel
 
 
 class Recall(Message):
@@ -616,8 +600,6 @@ class Leave(Message):
 class Evaluate(Message):
     """Asks one member to evaluate the global model, once it holds at least a new checkpoint's `versions`."""
 
-    introduced = 4
-
     incarnation: Count
     tokens: Count  # of the checkpoint
     versions: list[Count]
@@ -631,7 +613,8 @@ class Leases(Message):
     timeline: Label
     leases: Leased = []
     exhausted: bool = False  # all data is assigned; returned ranges are granted without a new request
-    refused: Text = ""  # the dataset is not the run's
+    refused: Text = ""  # why the worker gets no data
+    run_fingerprint: Label = ""  # its first digits, if the worker was refused for having another dataset
 
 
 BEGUN_STEPS = 5  # Workers that start together join within these steps, and need no warm-up of their own.
@@ -639,17 +622,17 @@ JOB_RESOLUTION = 4096  # announcements per job that only report progress, at mos
 JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchestrator/core/job/lifecycle.py`
 
 
-class Positions(_Extended):
+class Positions(_StrictMessageBase):
     """The batch that each worker of an unchanged loop has reached, as the synchronizer announces it."""
 
     workers: list[int]  # the position of each of the job's `incarnations`
     decider: Count  # the stored name of `lead`
     merged: int  # Every worker that trains has passed this position, or is there and has no unmerged work.
     versions: list[Count]  # of the fragments
-    turns: Later[list[Count]] = []  # from schema 12: each one's batches of a cycle, if they take whole ones in turn
-    passes: Later[Rate] = 0.0  # from schema 12: the batches that they then train for each of the script's
-    own_weights: Later[bool] = False  # from schema 15: the only worker that trains pauses without a merge
-    extra_lead: Later[Count] = 0  # from schema 16: further batches by which a training worker may lead the others
+    turns: list[Count] = []  # each one's batches of a cycle, if they take whole ones in turn
+    passes: Rate = 0.0  # the batches that they then train for each of the script's
+    own_weights: bool = False  # the only worker that trains pauses without a merge
+    extra_lead: Count = 0  # further batches by which a training worker may lead the others
 
     @property
     def lead(self) -> int:
@@ -657,10 +640,8 @@ class Positions(_Extended):
         return self.decider
 
 
-class JobStatus(Message, _Extended):
+class JobStatus(Message):
     """The job's progress, and each worker's part of its batch. The three lists have one item per worker."""
-
-    introduced = 5
 
     recipe: JobRecipe
     done: float  # items that the whole run has trained, after any discount
@@ -670,16 +651,14 @@ class JobStatus(Message, _Extended):
     gains: list[float] = []  # by how much `done` grows while the worker trains one item; 0 for a spare
     best: Claim | None = None  # after a request: a msgpack list with the best model's claim for each fragment
     no_best: Text = ""  # or why there is none
-    initial: Later[Digest | None] = None  # from schema 10: a worker with this model may join the head start
-    positions: Later[Positions | None] = None  # from schema 11: in an unchanged loop
-    tuned_rates: Later[TunedRates] = []  # from schema 14: those that the workers agree on
-    setbacks: Later[Count] = 0  # from schema 14: whenever this grows, the workers drop their unmerged work
+    initial: Digest | None = None  # a worker with this model may join the head start
+    positions: Positions | None = None  # in an unchanged loop
+    tuned_rates: TunedRates = []  # those that the workers agree on
+    setbacks: Count = 0  # whenever this grows, the workers drop their unmerged work
 
 
 class Facts(Message):
     """The synchronizer's reply with the job's shared key-value facts: the one proposed, or a requested `page`."""
-
-    introduced = 6
 
     facts: dict[FactKey, FactValue]
     page: Count | None = None
@@ -706,13 +685,140 @@ class Stop(Message):
     reason: Text
 
 
+# --- a job in lockstep (`orchestrator/core/lockstep/`) ------------------------------------------------------
+
+Finite = Annotated[float, Field(allow_inf_nan=False)]
+GradientCodec = Literal["fp32", "bf16", "int4"]
+MAX_GRADIENT_FRAGMENTS = 64
+GRADIENT_FRAGMENT_ELEMENTS = 1 << 21  # Smaller fragments would cost more messages than their overlap saves.
+MAX_SAMPLED_WEIGHTS = 512
+MAX_STEP_METRICS = 32
+#: What a script logs in a step, by name. The values need not be finite.
+StepMetrics = Annotated[dict[Label, float], Field(max_length=MAX_STEP_METRICS)]
+#: One byte for each parameter: 0 if it has no gradient, 1 for a dense one, and 2 for a sparse one.
+GradientKinds = Annotated[bytes, Field(max_length=32 * 1024)]
+
+
+def gradient_fragments(elements: int) -> int:
+    """Return the number of fragments in which a gradient travels."""
+    return max(1, min(MAX_GRADIENT_FRAGMENTS, -(-elements // GRADIENT_FRAGMENT_ELEMENTS)))
+
+
+class Ready(Message):
+    """A worker's message that its script waits before a step. It repeats this until a `Deal` gives it work."""
+
+    incarnation: Count
+    deal: Count  # the number of the last one that it has seen
+    step: Count  # the steps that its script has passed
+    lineage: Count | None = None  # of its weights and its optimizers, as in `Deal`; None if they are not the job's
+    grain: Items = 1  # It can train only multiples of so many items.
+    can_repeat: bool = True  # It can train another part of a step that it has begun.
+    elements: Count = 0  # of its gradient
+    upload_rate: Rate = 0.0  # in bytes per second; 0 if the gradient is too small for that to matter
+    wants_snapshot: bool = False  # Its script is about to evaluate or to save.
+    is_leaving: bool = False  # It waits only to learn whether the job needs a last snapshot from it.
+    obstacle: Text = ""  # why it needs local steps from now on
+
+
+class GradientFragment(Message):
+    """One of the `count` fragments of a worker's gradient. It is weighted already, so the host only adds it."""
+
+    incarnation: Count
+    deal: Count
+    index: Count
+    count: Annotated[int, Field(ge=1, le=MAX_GRADIENT_FRAGMENTS)]
+    elements: Items
+    claim: Claim
+
+
+class ModelSample(_StrictMessageBase):
+    """A few numbers from a replica's model, by which the synchronizer compares it with the others."""
+
+    weights: Annotated[list[Finite], Field(max_length=MAX_SAMPLED_WEIGHTS)]
+    spacing: Rate = 0.0  # relative, of the coarsest number format among them
+    statistics: Finite = 0.0  # a checksum of the running statistics of normalization layers
+    buffers: Finite = 0.0  # and one of all other buffers
+
+
+class StepReport(Message):
+    """A replica's answer to a `Deal` with parts. A gradient follows if it has `items`, and there are others."""
+
+    incarnation: Count
+    deal: Count
+    tokens: Figure = 0
+    loss: float = 0.0  # its term of the step's loss, which need not be finite
+    metrics: StepMetrics = {}  # likewise
+    items: Count = 0  # of the part that it has trained, which may be that of an earlier deal of this step
+    kinds: GradientKinds = b""
+    exchange_s: Seconds = 0.0  # its usual time from its gradient to the sum; 0 if unknown with these replicas
+    upload_rate: Rate = 0.0  # in bytes per second; 0 if unknown
+    sample: ModelSample | None = None  # in some steps, of its model before them
+
+
+class Published(Message):
+    """The snapshot that a `Deal` has asked its publisher for."""
+
+    incarnation: Count
+    deal: Count
+    weights: Claim  # msgpack list of one claim per fragment
+    optimizers: Claim | None = None
+    problem: Text = ""  # why the optimizers' state cannot be sent
+    is_of_pause: bool = False
+
+
+class StepSnapshot(_StrictMessageBase):
+    """The step whose weights the run's model has, and the state of the optimizers after that step."""
+
+    number: Count = 0  # of the deal that has asked for it; 0 for the initial model
+    step: Count = 0
+    lineage: Count = 0
+    optimizers: Claim | None = None
+    is_of_pause: bool = False  # It was taken before the script's evaluation or save at this step.
+
+
+class StepSum(_StrictMessageBase):
+    """The gradient and the loss of a whole step."""
+
+    base: Count  # the lineage to which it applies
+    claims: list[Claim] = []  # by fragment. A single replica sends none, and keeps its own gradient.
+    kinds: GradientKinds = b""
+    loss: float = 0.0
+    metrics: StepMetrics = {}
+    items: Count = 0  # They differ from the batch only if a replica was lost, and the others could not repeat.
+
+
+class Deal(Message):
+    """The synchronizer's order for the step after `step`. The last one says all that a worker needs to know.
+
+    The replicas train their `parts`, or wait while the `publisher` sends a snapshot. Without either, the job rests.
+    """
+
+    number: Count = 0  # A step that is dealt again gets a new one, and answers to the former one no longer count.
+    step: Count = 0  # the steps that are committed
+    lineage: Count = 0  # names the state after those steps: the number of the deal that was committed last
+    previous: StepSum | None = None  # the sum of that deal
+    snapshot: StepSnapshot = StepSnapshot()
+    replicas: list[int] = []  # the incarnations that make every step; the first is the lead worker
+    loaders: list[int] = []  # the replicas that must load the snapshot first
+    parts: list[int] = []  # each replica's items, in the order of the batch
+    codec: GradientCodec = "fp32"
+    publisher: Count = 0
+    needs_optimizers: bool = True  # in that snapshot. The last one has only the weights.
+    alone_because: Text = ""  # why the job has only one replica from now on
+
+
+class Summed(Message):
+    """Announces one fragment of a sum, so that workers can download it early. Only the next `Deal` commits it."""
+
+    deal: Count
+    claim: Claim
+
+
 # --- `state`, as members read it --------------------------------------------------------------------------
 
 
 class Head(Message):
     """The stored summary of a run's current status, which a member reads when it joins or has missed messages."""
-
-    since: ClassVar[dict[str, int]] = {"job": 5}
 
     timeline: Label
     tokens: Count  # global tokens applied, parameter-weighted
@@ -721,6 +827,7 @@ class Head(Message):
     asked_init: Count  # incarnation that was asked for version 0; 0: none
     calls: list[Call]  # of the rounds that are open
     job: JobStatus | None = None
+    deal: Deal | None = None
 
 
 class FragmentHead(Message):
@@ -760,12 +867,11 @@ class Command(Message):
 TYPES = {kind.type: kind for kind in Message.__subclasses__()}
 
 
-def encode(message: Message, run: str, schema: int = SCHEMA, limit: int = ENVELOPE_LIMIT) -> bytes:
-    """Encode an envelope, omitting fields newer than `schema`. Raises `OversizedMessage` above the limit."""
-    present = {name: since for name, since in message.since.items() if since <= schema and getattr(message, name)}
-    needed = max([message.introduced, *present.values()])
-    body = msgpack.packb(message.model_dump(exclude=message.since.keys() - present.keys()))
-    data: bytes = msgpack.packb({"s": needed, "t": message.type, "r": run, "b": body, "g": b""})
+def encode(message: Message, run: str, limit: int = ENVELOPE_LIMIT) -> bytes:
+    """Encode an envelope. Raises `OversizedMessage` above the limit."""
+    schema = FIRST_SCHEMA if isinstance(message, Refused) else SCHEMA
+    body = msgpack.packb(message.model_dump(exclude_defaults=True))
+    data: bytes = msgpack.packb({"s": schema, "t": message.type, "r": run, "b": body, "g": b""})
     if len(data) > limit:
         raise OversizedMessage(f"{message.type}: {len(data)} bytes, the limit is {limit}")
     return data
@@ -781,19 +887,16 @@ def decode(data: bytes, run: str, limit: int = ENVELOPE_LIMIT) -> Message:
     schema = envelope["s"]
     kind = envelope["t"]
     body = envelope["b"]
-    if type(schema) is not int or not OLDEST_SCHEMA <= schema <= SCHEMA:
+    if type(schema) is not int or not FIRST_SCHEMA <= schema <= SCHEMA:
         raise SchemaMismatch(
-            f"schema {_short(schema)}; this release ({VERSION}) reads {OLDEST_SCHEMA} to {SCHEMA}: install the same "
-            "release everywhere (`anabranch status --json` shows the run's)"
+            f"a message has schema {_short(schema)}, but anabranch {VERSION} has schema {SCHEMA}: install the same "
+            "release everywhere"
         )
     if envelope["r"] != run:
         raise MalformedMessage(f"envelope of run {_short(envelope['r'])}, expected {run!r}")
     if not isinstance(kind, str) or kind not in TYPES or not isinstance(body, bytes):
         raise MalformedMessage(f"unknown message type {_short(kind)}")
     content = _unpack(body, kind, limit)
-    for name, since in TYPES[kind].since.items():
-        if since > schema and name in content:
-            raise MalformedMessage(f"{kind}.{name}: not in schema {schema}")
     try:
         return TYPES[kind].model_validate(content)
     except ValidationError as error:

@@ -1,7 +1,7 @@
 """Incremental storage of large records that change slightly every second.
 
-A diff is stored under `new:<field>` with the digest of the full record. Readers ignore it if the digest differs, for
-example after a leader of an older release rewrote the record.
+A diff is stored under `new:<field>` with the digest of the full record. Readers ignore it if the digest differs, as
+it does once the full record was written again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from anabranch.errors import MalformedMessage
 from anabranch.queue.protocol.messages import pack, unpack
 
 NEW_PREFIX = "new:"
-WHOLE_EVERY_S = 60.0  # older releases read only the full record
 _LITTLE = 2  # write the full record unless the diff is this many times smaller
 
 
@@ -24,7 +23,6 @@ _LITTLE = 2  # write the full record unless the diff is this many times smaller
 class _LastFullRecord:
     value: Any
     data: bytes
-    at: float
 
 
 class RecordChanges:
@@ -34,14 +32,14 @@ class RecordChanges:
         self._pack = pack_record
         self._whole: dict[str, _LastFullRecord] = {}
 
-    def fields(self, name: str, value: Any, now: float, *, whole: bool) -> dict[str, bytes]:
+    def fields(self, name: str, value: Any, *, whole: bool) -> dict[str, bytes]:
         """The fields to store so that `latest` finds this value. `whole`: store it as a whole."""
         stored = self._whole.get(name)
-        if not whole and stored is not None and now - stored.at < WHOLE_EVERY_S:
+        if not whole and stored is not None:
             new = self._pack([_digest(stored.data), difference(stored.value, value)])
             if len(new) * _LITTLE < len(stored.data):
                 return {name: stored.data, NEW_PREFIX + name: new}  # the writer skips unchanged fields
-        stored = _LastFullRecord(value, self._pack(value), now)
+        stored = _LastFullRecord(value, self._pack(value))
         self._whole[name] = stored
         return {name: stored.data}
 
@@ -62,7 +60,7 @@ def latest(fields: Mapping[bytes, bytes | None], name: str) -> bytes | None:
         if digest != _digest(data):
             return data
         return pack(applied(unpack(data), changes))
-    except (MalformedMessage, LookupError, TypeError, ValueError):  # the full record is valid without the diff
+    except MalformedMessage, LookupError, TypeError, ValueError:  # the full record is valid without the diff
         return data
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.errors import CommandRefused, MalformedMessage, SchemaMismatch, SpecError
 from anabranch.merge.fragments import Layout
@@ -17,7 +17,7 @@ from anabranch.queue.client.connection import OUTAGE, settle, whole_cluster
 from anabranch.queue.client.url import without_secret
 from anabranch.queue.protocol.keys import BROADCAST_FIELD, HEAD_FIELD, SPECS, Keys, fragment_field, own_field, run_of
 from anabranch.queue.protocol.messages import (
-    OLDEST_SCHEMA,
+    FIRST_SCHEMA,
     SCHEMA,
     STATE_LIMIT,
     Claim,
@@ -29,12 +29,11 @@ from anabranch.queue.protocol.messages import (
     pack,
     unpack,
 )
-from anabranch.spec import AUTO, AUTO_WEIGHTING, MUTABLE, RunSpec, parse_spec, parse_stored
+from anabranch.spec import AUTO, RunSpec, parse_stored
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-M = TypeVar("M", bound=Message)
 
 RUNS_NAMED = 12  # in an error
 NODE_S = 3.0  # timeout per cluster node; callers that wait for a run poll repeatedly
@@ -44,6 +43,7 @@ DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeErro
 
 
 def error_summary(error: BaseException) -> str:
+    """Summarize a parsing error."""
     return f"{type(error).__name__} {' '.join(str(error).split()):.200}"
 
 
@@ -53,69 +53,78 @@ class RunRecord:
 
     spec: RunSpec
     layout: Layout | None  # None until the initial model exists
-    schema: int = SCHEMA  # newest schema that members may write; raised only once no older member can remain
-    release: str = VERSION  # the release of the synchronizer that wrote this
+    schema: int = SCHEMA  # of the synchronizer that wrote this
+    release: str = VERSION  # of that synchronizer
     payloads: str = ""  # the optional payload server (`RunUrl.beside`)
     description: Mapping[str, Any] = field(default_factory=dict)  # metadata that came with the initial model
     extra_slots: tuple[int, ...] = ()  # additional payload slots on a cluster (`cluster.spread_slots`)
     job: int = 1  # A host gives the run's name to one job after another.
     dropped: tuple[str, ...] = ()  # the names that were banned when this job began
 
-    def __post_init__(self) -> None:
-        # An older release must be told what to install, instead of taking an unknown merge rule for damage.
-        object.__setattr__(self, "schema", max(self.schema, self.spec.oldest_schema))
+    @property
+    def is_of_this_release(self) -> bool:
+        return (self.release, self.schema) == (VERSION, SCHEMA)
 
     def defines_same(self, other: RunRecord) -> bool:
-        """Whether the definitions are of one job, and equal in the older of their two schemas."""
-        schema = min(self.schema, other.schema)
-        ours, theirs = (parse_spec(record.spec.to_wire(schema)) for record in (self, other))
-        return self.job == other.job and ours.hash == theirs.hash
+        """Whether both records are of one job, and have the same immutable settings."""
+        return self.job == other.job and self.spec.hash == other.spec.hash
 
     def pack(self) -> bytes:
         return pack(
             {
-                "spec": self.spec.to_wire(self.schema),
-                "newer": self.spec.newer_than(self.schema),  # Older releases ignore this key.
-                "hash": self.spec.hash,
-                "layout": self.layout.to_wire() if self.layout is not None else None,
-                "schema": self.schema,
+                "schema": self.schema,  # Every release reads these two first, so that it can name the one to install.
                 "release": self.release,
+                "spec": self.spec.model_dump(mode="json"),
+                "layout": self.layout.to_wire() if self.layout is not None else None,
                 "payloads": without_secret(self.payloads),
                 "description": dict(self.description),
-                **({"homes": list(self.extra_slots)} if self.extra_slots else {}),
-                **({"job": self.job, "dropped": list(self.dropped)} if self.job > 1 else {}),
+                "homes": list(self.extra_slots),
+                "job": self.job,
+                "dropped": list(self.dropped),
             }
         )
 
     @classmethod
     def unpack(cls, data: bytes) -> RunRecord:
-        """Raises `SchemaMismatch` for an unsupported schema, and `MalformedMessage` for a damaged record."""
+        """Raises `SchemaMismatch` for the record of a later release, and `MalformedMessage` for a damaged one."""
         try:
             value = unpack(data)
-            schema = value["schema"]
-            release = value["release"]
-            if not OLDEST_SCHEMA <= schema <= SCHEMA:
-                raise SchemaMismatch(
-                    f"the run uses schema {schema} (anabranch {release}), but this is anabranch {VERSION}, which "
-                    f"supports {OLDEST_SCHEMA} to {SCHEMA}: install release {release} from a checkout (pip install "
-                    ".)"
-                )
-            layout = value["layout"]
-            spec = parse_stored(value["spec"])
-            for key, setting in value.get("newer", {}).items():
-                if key in MUTABLE:  # A later release may have stored settings that this one does not know.
-                    spec = spec.changed(key, setting)
-                elif key == AUTO_WEIGHTING:
-                    spec = spec.changed("merge.weighting", AUTO)
-            layout = Layout.from_wire(layout) if layout is not None else None
-            payloads = str(value.get("payloads", ""))
-            description = dict(value.get("description", {}))
-            extra_slots = tuple(int(slot) for slot in value.get("homes", ()))
-            job = int(value.get("job", 1))
-            dropped = tuple(map(str, value.get("dropped", ())))
-            return cls(spec, layout, schema, release, payloads, description, extra_slots, job, dropped)
+            if not FIRST_SCHEMA <= value["schema"] <= SCHEMA:
+                raise other_release(value["release"])
+            value = _migrate(value)
+            return cls(
+                spec=parse_stored(value["spec"]),
+                layout=Layout.from_wire(value["layout"]) if value["layout"] is not None else None,
+                schema=value["schema"],
+                release=value["release"],
+                payloads=str(value["payloads"]),
+                description=dict(value["description"]),
+                extra_slots=tuple(map(int, value["homes"])),
+                job=int(value["job"]),
+                dropped=tuple(map(str, value["dropped"])),
+            )
         except (*DAMAGE, SpecError) as error:
             raise MalformedMessage(f"the stored definition is damaged: {error_summary(error)}") from None
+
+
+def _migrate(stored: dict[str, Any]) -> dict[str, Any]:
+    """Give a stored `RunRecord` its present form. Up to schema 17, it kept some settings apart, under `newer`."""
+    record: dict[str, Any] = {"payloads": "", "description": {}, "homes": [], "job": 1, "dropped": [], **stored}
+    newer = record.pop("newer", {})
+    if newer.pop("merge.weighting.auto", False):
+        newer["merge.weighting"] = AUTO
+    for key, value in newer.items():
+        section, name = key.split(".")
+        record["spec"].setdefault(section, {})[name] = value
+    return record
+
+
+def other_release(release: str) -> SchemaMismatch:
+    """Return the error with which this process stops if its run has another release."""
+    return SchemaMismatch(
+        f"the run has anabranch {release}, but this is anabranch {VERSION}: install release {release} here, or stop "
+        "the run and upgrade all of its machines"
+    )
 
 
 @dataclass(frozen=True)
@@ -150,7 +159,7 @@ def unpack_claim(data: bytes) -> Claim:
         raise MalformedMessage(f"a blob reference is damaged: {error}") from None
 
 
-def read_record(kind: type[M], data: bytes | None, run: str) -> M:
+def read_record[M: Message](kind: type[M], data: bytes | None, run: str) -> M:
     """A message that the leader stored; `MalformedMessage` if it is gone or another one."""
     message = decode(data, run, STATE_LIMIT) if data is not None else None
     if not isinstance(message, kind):
@@ -158,11 +167,12 @@ def read_record(kind: type[M], data: bytes | None, run: str) -> M:
     return message
 
 
-async def read_tape(redis: Redis, keys: Keys, after: int, page: int = 1000) -> list[dict[str, Any]]:
+async def read_event_log(redis: Redis, keys: Keys, after: int, page: int = 1000) -> list[dict[str, Any]]:
+    """Return the server's events whose id is above `after`, oldest first."""
     newest_first: list[dict[str, Any]] = []
     end = "+"
     while True:
-        entries: Any = await redis.xrevrange(keys.tape, max=end, count=page)
+        entries: Any = await redis.xrevrange(keys.event_log, max=end, count=page)
         for _, fields in entries:
             event = read_event(fields)
             if event is None:
@@ -182,7 +192,7 @@ async def look_back(
     found: list[dict[str, Any]] = []
     end = f"({before}" if before else "+"
     while True:
-        entries: Any = await redis.xrevrange(keys.tape, max=end, count=page)
+        entries: Any = await redis.xrevrange(keys.event_log, max=end, count=page)
         for entry, fields in entries:
             event = read_event(fields)
             if event is not None and wanted(event):
@@ -231,7 +241,7 @@ async def runs_there(redis: Redis) -> list[str]:
     async with whole_cluster(redis, primaries=True) as servers:
         for server in servers:
             try:
-                async with compat.timeout(NODE_S if len(servers) > 1 else None):
+                async with asyncio.timeout(NODE_S if len(servers) > 1 else None):
                     found |= {run_of(key.decode()) async for key in server.scan_iter(SPECS, count=1000)}
             except OUTAGE:
                 if len(servers) == 1:

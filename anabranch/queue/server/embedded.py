@@ -26,15 +26,15 @@ from types import TracebackType
 from typing import Any, Literal
 from urllib.parse import quote
 
+import psutil
 import redis
 from redis.backoff import NoBackoff
 from redis.exceptions import BusyLoadingError, RedisError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.retry import Retry
 
-from anabranch._util import compat
 from anabranch._util.files import write_atomically
-from anabranch._util.system import locks
+from anabranch._util.system import locks, memory
 from anabranch.errors import ServerError
 from anabranch.queue.client import access
 from anabranch.queue.client.internals import without_library_name
@@ -136,6 +136,7 @@ class EmbeddedServer:
 
     @property
     def watchdog_pid(self) -> int:
+        """The pid of the process that ends the server when its owner dies."""
         if self._process is None:
             raise ServerError("the server was never started")
         return self._process.pid
@@ -163,6 +164,7 @@ class EmbeddedServer:
         return self
 
     async def start_async(self) -> None:
+        """Start the server in a thread. If this is cancelled, no server stays behind."""
         starting = asyncio.get_running_loop().run_in_executor(None, self.start)
         try:
             await asyncio.shield(starting)
@@ -216,6 +218,7 @@ class EmbeddedServer:
         )
 
     def _start_on_a_port(self, program: ServerProgram) -> None:
+        """Start the server, and try again if another process has taken the free port that was picked for it."""
         picked = self._port is None and not self.options.unix_socket
         for attempt in range(1, PORT_ATTEMPTS + 1):
             if picked:
@@ -287,12 +290,13 @@ class EmbeddedServer:
         try:
             with self._client(SAVE_S) as client:
                 snapshot.suspend_appending(client, self.options.directory)
-        except (OSError, RedisError):
+        except OSError, RedisError:
             self.resume_appending()
             raise
         self.appending = False
 
     def resume_appending(self) -> None:
+        """Let the server write its append-only file again."""
         with self._client(SAVE_S) as client:
             snapshot.resume_appending(client)
         self.appending = True
@@ -358,7 +362,7 @@ class EmbeddedServer:
         ).start()
         try:
             self._pid = reported.result(max(0.0, deadline - time.monotonic()))
-        except (*compat.TIMEOUTS, ValueError) as error:
+        except (TimeoutError, ValueError) as error:
             raise ServerError(f"the embedded server did not start\n{self.log_tail(log_start)}") from error
         self._wait_ready(deadline, log_start)
 
@@ -409,6 +413,7 @@ class EmbeddedServer:
         return f"loading its data, {part}{there / 1e6:,.0f} MB"
 
     def _why_ended(self, log_start: int) -> str:
+        """Return the message for a server that has ended, with its log from the offset `log_start`."""
         log = self.log_tail(log_start)
         if self._socket:
             where = str(self._socket)
@@ -424,7 +429,7 @@ class EmbeddedServer:
         try:
             with self._client() as client:
                 answer: Any = client.info("server", "persistence")
-        except (BusyLoadingError, RedisTimeoutError):  # a loading server rarely serves clients
+        except BusyLoadingError, RedisTimeoutError:  # a loading server rarely serves clients
             return "loading"
         except RedisError:
             return "silent"
@@ -458,6 +463,7 @@ class EmbeddedServer:
         return path
 
     def _config(self, directory: Path) -> str:
+        """Return the text of the server's configuration file. With a password, this also writes its file of users."""
         options = self.options
         settings: list[tuple[str, str]] = [
             ("port", str(self.port)),
@@ -519,16 +525,16 @@ def _reap(process: subprocess.Popen[bytes], reported: Future[int], dead: Future[
 
 def _bytes_read(pid: int) -> int | None:
     """Return the bytes that a process has read, or None if unavailable."""
-    try:
-        counters = Path(f"/proc/{pid}/io").read_text(encoding="ascii")
-    except OSError:
-        return None
-    return int(counters.partition("rchar:")[2].split()[0])
+    if sys.platform == "linux":
+        # Some kernels have no such counters, and psutil then lacks the method.
+        with contextlib.suppress(psutil.Error, OSError, AttributeError, RuntimeError, ValueError):
+            return psutil.Process(pid).io_counters().read_chars
+    return None
 
 
 def _replica_bytes() -> int:
     """Allow a replica lag of a quarter of RAM. At the default 256 MB, payload bursts cause repeated full resyncs."""
-    return max(_BACKLOG_BYTES, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 4)
+    return max(_BACKLOG_BYTES, memory.installed_bytes() // 4)
 
 
 def _quoted(value: str) -> str:

@@ -68,6 +68,7 @@ class _Outer(_End):
         self._joining = asyncio.get_running_loop().create_task(self._join())
 
     async def _join(self) -> None:
+        """Connect to the server, and pair that connection with this client's."""
         try:
             _, inner = await asyncio.get_running_loop().create_connection(_End, "127.0.0.1", self._server)
         except OSError:  # the server is down; the client will retry
@@ -133,6 +134,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 async def _serve(folder: Path, host: str, places: list[tuple[int, int]]) -> None:
+    """Accept TLS on the first port of each pair, and pass it on to the server's port, which is the second."""
     context = server_context(folder)
     loop = asyncio.get_running_loop()
     ports = []

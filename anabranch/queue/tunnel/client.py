@@ -18,7 +18,6 @@ from urllib.request import getproxies, proxy_bypass
 import aiohttp
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import Address
@@ -85,7 +84,7 @@ def _cause(error: Exception) -> str:
 
 async def _forward(endpoint: str, proxy: str | None, opened: Future[Address]) -> None:
     async with aiohttp.ClientSession() as session:
-        async with compat.timeout(OPEN_S):
+        async with asyncio.timeout(OPEN_S):
             remote: Any = await session.ws_connect(endpoint, proxy=proxy, max_msg_size=MESSAGE_BYTES)
         try:
             reader, writer = await _accept(opened)
@@ -102,7 +101,7 @@ async def _accept(opened: Future[Address]) -> tuple[asyncio.StreamReader, asynci
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
         opened.set_result(listener.getsockname())
-        async with compat.timeout(OPEN_S):
+        async with asyncio.timeout(OPEN_S):
             local, _ = await asyncio.get_running_loop().sock_accept(listener)
     local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return await asyncio.open_connection(sock=local, limit=READ_BYTES)

@@ -9,7 +9,6 @@ from typing import Any
 
 from aiohttp import ClientError, ClientWebSocketResponse, WSMsgType, web
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 
 READ_BYTES = 256 * 1024  # the most stream data in one message
@@ -33,6 +32,6 @@ async def carry(socket: WebSocket, *jobs: Coroutine[Any, Any, None]) -> None:
     finally:
         await end_tasks(*tasks)
     with suppress(OSError, ClientError):
-        async with compat.timeout(CLOSE_S):
+        async with asyncio.timeout(CLOSE_S):
             await socket.close()
         done.pop().result()

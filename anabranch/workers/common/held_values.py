@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
 from itertools import islice
-from types import MemberDescriptorType
 from typing import Any, NamedTuple
+
+from anabranch.workers.common.children import SEQUENCES, children
 
 MAX_ITEMS = 256  # of one container
 MAX_VALUES = 4096  # within one object, whose outer levels come first
@@ -36,28 +35,10 @@ def held_values(name: str, root: Any, enters: Callable[[Any], bool]) -> list[Hel
     return found
 
 
-def _parts(name: str, holder: Any) -> Iterator[HeldValue]:
-    if isinstance(holder, list | tuple | deque):
-        for distance, item in enumerate(list(islice(reversed(holder), MAX_ITEMS)), 1):
-            yield HeldValue(name, item, holder, -distance)
-    elif isinstance(holder, dict):
-        for key, item in list(islice(dict.items(holder), MAX_ITEMS)):
-            yield HeldValue(f"{name}[{key!r}]", item, holder, key)
-    else:
-        for key, item in _fields(holder).items():
-            yield HeldValue(f"{name}.{key}", item, holder, key)
-
-
-def _fields(holder: Any) -> dict[str, Any]:
-    """Return an object's attributes and slots, without running its `__getattr__`."""
-    fields = {}
-    with suppress(AttributeError):
-        fields.update(object.__getattribute__(holder, "__dict__"))
-    for kind in type(holder).__mro__:
-        if "__slots__" not in vars(kind):
-            continue
-        for key, slot in vars(kind).items():
-            if isinstance(slot, MemberDescriptorType):
-                with suppress(AttributeError):  # The slot is empty.
-                    fields[key] = slot.__get__(holder)
-    return fields
+def _parts(name: str, holder: Any) -> list[HeldValue]:
+    parts = children(holder, from_end=True)
+    if issubclass(type(holder), SEQUENCES):
+        return [HeldValue(name, item, holder, key) for key, item in list(islice(parts, MAX_ITEMS))]
+    if issubclass(type(holder), dict):
+        return [HeldValue(f"{name}[{key!r}]", item, holder, key) for key, item in list(islice(parts, MAX_ITEMS))]
+    return [HeldValue(f"{name}.{key}", item, holder, key) for key, item in parts]

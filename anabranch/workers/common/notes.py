@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from contextlib import nullcontext, suppress
+from typing import Any
 
 import torch
 
@@ -12,6 +13,7 @@ log = logging.getLogger("anabranch.worker")
 
 
 def rank_and_size() -> tuple[int, int]:
+    """Return this process's rank and the number of ranks, which are 0 and 1 without a process group."""
     distributed = torch.distributed
     if distributed.is_available() and distributed.is_initialized():
         return distributed.get_rank(), distributed.get_world_size()
@@ -47,6 +49,8 @@ def _is_for_handlers(record: logging.LogRecord) -> bool:
 def _write(message: str) -> None:
     if sys.stderr is not None:
         # A progress bar leaves its line open, so it must be cleared first and drawn again afterwards.
-        bars = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
-        with suppress(OSError, ValueError), nullcontext() if bars is None else bars.external_write_mode(sys.stderr):
+        bars: Any = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
+        # Without a bar, tqdm would create its lock, after which `multiprocessing.set_start_method` fails.
+        has_bar = bars is not None and bars._instances
+        with suppress(OSError, ValueError), bars.external_write_mode(sys.stderr) if has_bar else nullcontext():
             sys.stderr.write(f"anabranch: {message}\n")

@@ -40,6 +40,7 @@ class UncopiedHook(partial[None]):
 
 
 def _picklable(owner: Any, name: str, value: Any) -> Any:
+    """Prepare a replacement so that its owner can still be pickled. An object's copy gets the original method."""
     if isinstance(owner, type) or not isinstance(value, FunctionType | MethodType | partial):
         return value
     if isinstance(owner, ModuleType):

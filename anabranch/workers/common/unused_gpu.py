@@ -44,15 +44,14 @@ def warn_of_unused_gpu(ending: str) -> None:
     else:
         return
     log.warning(
-        "this machine has a GPU (%s) that torch %s cannot use: %s. %s",
-        gpu, torch.__version__, remedy, ending,
-    )  # fmt: skip
+        "this machine has a GPU (%s) that torch %s cannot use: %s. %s", gpu, torch.__version__, remedy, ending
+    )
 
 
 def _nvidia_gpu() -> str | None:
     try:
         listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, errors="replace", timeout=10, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     if "version mismatch" in listed.stdout:
         return "NVIDIA, whose updated driver needs a reboot"

@@ -18,14 +18,26 @@ Message = dict[str, Any]
 _QUESTIONS = ("prompt", "instruction", "question", "query", "problem", "input")
 _ANSWERS = ("completion", "output", "response", "solution", "answer", "chosen")
 _LAYOUTS = (  # in order of precedence
-    ("messages",), ("prompt", "completion"), ("instruction", "output"), ("question", "answer"), ("conversations",),
-    ("conversation",), *((q, a) for q in _QUESTIONS for a in _ANSWERS), ("chosen",), ("text",),
-)  # fmt: skip
+    ("messages",),
+    ("prompt", "completion"),
+    ("instruction", "output"),
+    ("question", "answer"),
+    ("conversations",),
+    ("conversation",),
+    *((q, a) for q in _QUESTIONS for a in _ANSWERS),
+    ("chosen",),
+    ("text",),
+)
 _MAPPED = ("messages", "prompt", "completion", "context", "system", "history", "tools", "text")
 _ROLES = {
-    "user": "user", "human": "user", "system": "system", "tool": "tool", "observation": "tool", "function": "tool",
+    "user": "user",
+    "human": "user",
+    "system": "system",
+    "tool": "tool",
+    "observation": "tool",
+    "function": "tool",
     **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "ai", "function_call"), "assistant"),
-}  # fmt: skip
+}
 _EMPTY: tuple[Any, ...] = (None, "", [], {})
 EXPECTED = (
     "conversations need one of: messages, conversations, prompt and completion, instruction and output, question and "
@@ -149,6 +161,7 @@ def _messages(value: Any, name: str) -> list[Message]:
 
 
 def _message(raw: Message) -> Message:
+    """Convert one message to the standard keys and roles, with its content as text. Raises `BadRow`."""
     names = {"from": "role", "value": "content"} if raw.get("role") is None else {}  # ShareGPT
     message = {names.get(folded(key), folded(key)): value for key, value in raw.items() if value is not None}
     role = message.get("role")
@@ -169,6 +182,7 @@ def _message(raw: Message) -> Message:
 
 
 def _tool_call(call: Any) -> dict[str, Any]:
+    """Convert a tool call to OpenAI's form, with its arguments parsed. Raises `BadRow`."""
     if isinstance(call, dict) and "function" in call:
         outer = call
     else:
@@ -181,6 +195,7 @@ def _tool_call(call: Any) -> dict[str, Any]:
 
 
 def _is_text(value: Any) -> bool:
+    """Whether a value is a string, a number or a list of text parts."""
     if isinstance(value, list):
         return all(isinstance(part.get("text") if isinstance(part, dict) else part, str) for part in value)
     return isinstance(value, str | int | float) and value == value  # pandas writes missing values as NaN

@@ -14,7 +14,6 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import date
 from importlib import import_module
-from os.path import commonprefix
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -105,19 +104,24 @@ class Renderer:
         return Rendered(after, [(start, len(after))])
 
     def _apply(self, example: Example, messages: list[Message], *, prompt: bool = False) -> Rendered:
+        """Render messages with the chat template, followed by the generation prompt if `prompt` is true."""
         without_tools, with_tools = self.templates
         template = with_tools if "tools" in example.arguments else without_tools
         try:
             texts, spans = self._jinja(
-                conversations=[messages], chat_template=template, add_generation_prompt=prompt,
-                return_assistant_tokens_mask=bool(_MARKER.search(template)), **self.special | example.arguments,
-            )  # fmt: skip
+                conversations=[messages],
+                chat_template=template,
+                add_generation_prompt=prompt,
+                return_assistant_tokens_mask=bool(_MARKER.search(template)),
+                **self.special | example.arguments,
+            )
         except Exception as error:  # a template is a program, and can raise anything for unsupported input
             roles = ", ".join(message["role"] for message in messages)
             raise BadRow(f"this model's chat template rejects a conversation of {roles:.120}: {error}") from None
         return Rendered(texts[0], spans[0] if spans else [])
 
     def _concatenated(self, messages: list[Message], trained: list[int]) -> Rendered:
+        """Render messages without a template. `trained` has the indices of the answers that count."""
         text = ""
         answers = []
         end = self.special.get("eos_token", "")
@@ -145,7 +149,11 @@ def stop_tokens(tokenizer: Any, known: int | list[int] | None) -> list[int]:
 
 
 def _shared(prompt: str, text: str) -> int:
-    return len(prompt if text.startswith(prompt) else commonprefix([prompt, text]))  # noqa: RUF071
+    """Return the length of the beginning that both have in common."""
+    if text.startswith(prompt):
+        return len(prompt)
+    pairs = enumerate(zip(prompt, text, strict=False))
+    return next((index for index, (one, other) in pairs if one != other), len(text))
 
 
 def _for_training(template: str) -> str:

@@ -45,7 +45,14 @@ class ChatSource:
     place: Path
     max_bytes: int
     columns: str = ""
-    encoding: str = "utf-8"
+    encoding: str = ""
+
+    def conversation_columns(self, names: list[str]) -> tuple[str, ...]:
+        """Return the standard columns that would hold the conversations in a file with these, or () if none do."""
+        mapping = parse_mapping(self.columns)
+        if not mapping.keys() <= set(map(folded, names)):
+            return ()
+        return layout_of(renamed(dict.fromkeys(names), mapping), mapping)
 
 
 class Tokenized(NamedTuple):
@@ -93,18 +100,13 @@ def _key(source: ChatSource, files: list[Path], renderer: Renderer, tokenizer: A
 
 def _files(source: ChatSource) -> list[Path]:
     """List the conversation files, skipping others such as `dataset_infos.json`."""
-    there = columns_of_each(record_files(source.place))
-    mapping = parse_mapping(source.columns)
-    layouts = {
-        path: layout_of(renamed(dict.fromkeys(names), mapping), mapping)
-        for path, names in there.items()
-        if mapping.keys() <= set(map(folded, names))
-    }
+    there = columns_of_each(record_files(source.place), source.encoding, source.conversation_columns)
+    layouts = {path: source.conversation_columns(names) for path, names in there.items()}
     found = [path for path, layout in layouts.items() if layout not in ((), ("text",))]
     found = found or [path for path, layout in layouts.items() if layout]
     others = [path for path in there if path not in found]
     if others:
-        mapped = f" (it is now {source.columns!r})" if mapping else ""
+        mapped = f" (it is now {source.columns!r})" if source.columns else ""
         message = f"{others[0]} has the columns {', '.join(there[others[0]]) or 'none'}; {EXPECTED}{mapped}"
         if not found:
             raise UsageError(message)
@@ -187,7 +189,7 @@ def _rows(source: ChatSource, files: list[Path], warnings: list[str]) -> Iterato
     with Progress(console=Console(stderr=True, quiet=not shown), transient=True, disable=not shown) as progress:
         bar = progress.add_task("tokenizing conversations", total=total)
         for path in files:
-            for row in rows(path, None, source.encoding):
+            for row in rows(path, source.encoding, source.conversation_columns):
                 yield row
                 if shown:
                     progress.update(bar, completed=done + row.read)

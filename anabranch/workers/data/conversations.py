@@ -10,13 +10,12 @@ import hashlib
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.workers.data.chat_tokens import ChatSource, tokenize
@@ -60,6 +59,7 @@ class Conversations:
         return np.argsort([inputs.size for inputs, _ in self.items])[-count:]
 
     def batch(self, indices: Indices, epoch: int) -> AnswerBatch:
+        """Return these conversations, padded on the right to the longest one."""
         chosen = [self.items[int(index)] for index in indices]
         longest = max(inputs.size for inputs, _ in chosen)
         inputs = np.zeros((len(chosen), longest), np.int64)  # causal attention never sees the padding
@@ -116,6 +116,10 @@ def load_conversations(
     if cut:
         log.warning(
             "%s: %d of %d conversations are truncated to %d tokens and lose their end: %s",
-            source.place, cut, count, context, remedy,
-        )  # fmt: skip
+            source.place,
+            cut,
+            count,
+            context,
+            remedy,
+        )
     return Conversations(train), Conversations(heldout)

@@ -6,13 +6,12 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices, shuffled
 from anabranch._util.values import folder
 from anabranch.errors import UsageError
@@ -48,16 +47,13 @@ class TokenBatch:
         return type(self)(self.inputs.to(device), self.targets.to(device))
 
 
-T_co = TypeVar("T_co", covariant=True)
-T = TypeVar("T")
-
 _PROBES = 256  # pieces of a token file that its fingerprint covers
 _PROBE_TOKENS = 2048
 _ITEMS_LOOKED_AT = 64  # items of a map-style dataset that its fingerprint covers
 _NAME_IT = "give it a name that is the same on every machine: MapStyle(dataset, collate, name)"
 
 
-class Shards(Protocol[T_co]):
+class Shards[T](Protocol):
     """An indexable dataset for `session.batches`. A worker whose dataset differs from the run's is rejected."""
 
     @property
@@ -67,7 +63,7 @@ class Shards(Protocol[T_co]):
     def __len__(self) -> int:
         """Return the number of items."""
 
-    def batch(self, indices: Indices, epoch: int) -> T_co:
+    def batch(self, indices: Indices, epoch: int) -> T:
         """Return a CPU batch of the items at `indices` (int64 `[n]`) for the zero-based `epoch`."""
 
 
@@ -114,7 +110,7 @@ def text_folder(directory: str | Path | None, length: int, encoding: str = "") -
     Args:
         directory: The folder, or `None` for the sources of Python's standard library.
         length: Input bytes per window.
-        encoding: The files' encoding, for conversion to UTF-8. By default, raw bytes are used.
+        encoding: The encoding of the files that are not Unicode. By default, it is detected. All text becomes UTF-8.
 
     Returns:
         The training split. At most 32 MiB are read, of which about 5 % are held out.
@@ -126,6 +122,7 @@ def text_folder(directory: str | Path | None, length: int, encoding: str = "") -
 
 
 def text_windows(corpus: ByteCorpus, length: int) -> TokenWindows:
+    """Return the training bytes of a corpus as a dataset of windows with `length` inputs."""
     return TokenWindows(corpus.train, length, hashlib.sha256(corpus.train.data).hexdigest())
 
 
@@ -146,7 +143,7 @@ def token_file(path: str | Path, length: int, dtype: str = "uint16") -> TokenWin
     place = folder(path)
     try:
         kind = np.dtype(dtype).newbyteorder("<")
-    except (TypeError, ValueError, SyntaxError):
+    except TypeError, ValueError, SyntaxError:
         raise UsageError(f"{path}: dtype = {dtype!r} is unknown; use an integer type such as uint16") from None
     try:
         if _begins_with(place, np.lib.format.MAGIC_PREFIX):
@@ -168,7 +165,7 @@ def _begins_with(path: Path, mark: bytes) -> bool:
         return file.read(len(mark)) == mark
 
 
-class MapStyle(Generic[T]):
+class MapStyle[T]:
     """Adapts a map-style dataset from torch or Hugging Face to `Shards`.
 
     Args:

@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from anabranch._util import compat
 from anabranch._util.system import locks
 from anabranch._util.values import size_text
 from anabranch.errors import BlobCorrupt, BlobMissing
@@ -42,6 +41,10 @@ async def fetch_shared(url: RunUrl, options: dict[str, Any], wanted: Sequence[st
 
 
 async def _cached(connection: RunConnection, archive: SharedArchive) -> Path:
+    """Return the place of the shared data in the cache.
+
+    One worker of a machine downloads it while the others wait.
+    """
     place = cache_folder().with_name("data") / archive.digest
     waiting = Waiting()
     place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -82,7 +85,7 @@ async def _download(connection: RunConnection, archive: SharedArchive, packed: P
 
 
 async def _chunk(connection: RunConnection, digest: str) -> bytes:
-    async with compat.timeout(CHUNK_S):
+    async with asyncio.timeout(CHUNK_S):
         chunk = await connection.redis.get(connection.keys.data_chunk(digest))
     if not isinstance(chunk, bytes):
         raise BlobMissing(f"a part of the shared data is no longer on the server: {_SHARE_AGAIN}")

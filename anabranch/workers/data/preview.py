@@ -16,7 +16,7 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # a terminal would exec
 
 def preview_lines(train: Conversations, heldout: Conversations, tokenizer: Any, examples: int) -> Iterator[str]:
     """Yield evenly spaced training examples, then the distribution of their lengths."""
-    for index in np.linspace(0, len(train) - 1, min(examples, len(train))).astype(np.int64):
+    for index in np.linspace(0, len(train) - 1, min(examples, len(train))).astype(np.int64).tolist():
         inputs, targets = train.items[index]
         trained = [False, *(targets != IGNORED)]
         tokens = [*inputs, targets[-1]] if trained[-1] else list(inputs)

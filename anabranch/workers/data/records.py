@@ -11,7 +11,8 @@ from typing import Any
 from unicodedata import normalize
 
 from anabranch.errors import UsageError
-from anabranch.workers.data.tables import TABLES, DecodedLines, Row, table_rows
+from anabranch.workers.data.decoding import TextFile, UndecodableFile
+from anabranch.workers.data.tables import TABLES, Needed, Row, header_of, table_rows
 
 log = logging.getLogger("anabranch.worker")
 
@@ -37,6 +38,7 @@ class BadRows:
         self._examples: list[str] = []
 
     def parsed(self, found: Iterable[Row]) -> Iterator[Row]:
+        """Count all rows, and yield those that could be parsed."""
         for row in found:
             self.total += 1
             if row.problem:
@@ -45,6 +47,7 @@ class BadRows:
                 yield row
 
     def add(self, row: Row, problem: str) -> None:
+        """Count an unusable row. Raises `UsageError` early if a large file begins with nothing else."""
         self.count += 1
         if self.count <= _FEW:
             self._examples.append(f"{row.where}: {problem}")
@@ -68,13 +71,14 @@ class TextColumn:
     def __init__(self, path: Path, column: str, encoding: str = "") -> None:
         self.read = 0
         self._path = path
-        self._encoding = encoding or "utf-8"
-        self._column = spelled(column, columns_of(path)) or column
+        self._encoding = encoding
+        self._needed = only(column)
+        self._column = spelled(column, columns_of(path, encoding, self._needed)) or column
 
     def __iter__(self) -> Iterator[str]:
         bad = BadRows()
         without = 0
-        for row in bad.parsed(rows(self._path, [self._column], self._encoding)):
+        for row in bad.parsed(rows(self._path, self._encoding, self._needed, [self._column])):
             self.read = row.read
             value = row.record.get(self._column)
             if not value:
@@ -91,25 +95,35 @@ class TextColumn:
             log.warning("%s: %d of %d records have no text in %r", self._path, without, bad.total, self._column)
 
 
-def columns_of(path: Path) -> list[str]:
+def only(column: str) -> Needed:
+    """Return the test for the header of a table of which just this column is needed."""
+    return lambda names: [column] if spelled(column, names) else []
+
+
+def columns_of(path: Path, encoding: str, needed: Needed) -> list[str]:
+    """Return the names in a table's header or a Parquet schema, or the keys of a JSON file's first records."""
+    if path.suffix.lower() in TABLES:
+        return [name for name in header_of(path, encoding, needed).names if name]
     if path.suffix.lower() == ".parquet":
         return list(_parquet(path).schema_arrow.names)
     bad = BadRows()
-    first = list(bad.parsed(itertools.islice(rows(path, None), _LOOKED_AT)))
+    first = list(bad.parsed(itertools.islice(rows(path, encoding, needed), _LOOKED_AT)))
     bad.check(share=0.5)  # the sample only has to show that the format is right
     return list(dict.fromkeys(name for row in first for name in row.record))
 
 
-def columns_of_each(files: Iterable[Path]) -> dict[Path, list[str]]:
-    """Return each file's columns. An invalid table or `.json` file, often a config with comments, is skipped with
-    a warning, unless no file is valid."""
+def columns_of_each(files: Iterable[Path], encoding: str, needed: Needed) -> dict[Path, list[str]]:
+    """Return each file's columns. Raises `UsageError` for a file that cannot be read.
+
+    Only an invalid `.json` file, often a config with comments, is skipped with a warning, unless no file is valid.
+    """
     found = dict[Path, list[str]]()
     broken = list[UsageError]()
     for path in files:
         try:
-            found[path] = columns_of(path)
+            found[path] = columns_of(path, encoding, needed)
         except UsageError as error:
-            if path.suffix.lower() not in {".json", *TABLES}:
+            if path.suffix.lower() != ".json" or isinstance(error, UndecodableFile):
                 raise
             broken.append(error)
     if broken and not found:
@@ -129,6 +143,7 @@ def without_copies(files: list[Path]) -> list[Path]:
 
 
 def folded(name: str) -> str:
+    """Return the form in which names are compared, without their case, padding and Unicode normalization."""
     return normalize("NFC", name).strip().lower()
 
 
@@ -152,14 +167,16 @@ def without_nulls(record: dict[str, Any]) -> dict[str, Any]:
     return {name: cleaned(value) for name, value in record.items()}
 
 
-def rows(path: Path, columns: list[str] | None, encoding: str = "") -> Iterator[Row]:
-    """Yield each row, including those that cannot be parsed. `columns` restricts Parquet reads."""
+def rows(path: Path, encoding: str, needed: Needed, columns: list[str] | None = None) -> Iterator[Row]:
+    """Yield each row, including those that cannot be parsed.
+
+    `encoding` is the user's, or "". `needed` finds a table's header, and `columns` restricts Parquet reads.
+    """
     suffix = path.suffix.lower()
     if suffix in _WORKBOOKS:
         raise UsageError(f"{path}: workbooks are not supported: save the sheet as CSV")
     if suffix != ".parquet":
-        read = table_rows if suffix in TABLES else _json
-        yield from read(path, encoding)
+        yield from table_rows(path, encoding, needed) if suffix in TABLES else _json(path, encoding)
         return
     file = _parquet(path)
     size = path.stat().st_size
@@ -183,9 +200,9 @@ def _parquet(path: Path) -> Any:
 
 def _json(path: Path, encoding: str) -> Iterator[Row]:
     """Read one record per line, or a single JSON value that is a record or a list of records."""
-    lines = DecodedLines(path, encoding)
-    if _is_one_value(path):
-        text = "".join(lines)
+    file = TextFile(path, encoding)
+    if _is_one_value(path, encoding):
+        text = "".join(file.lines())
         size = path.stat().st_size
         try:
             found = json.loads(text)
@@ -195,17 +212,18 @@ def _json(path: Path, encoding: str) -> Iterator[Row]:
         for number, value in enumerate(values, 1):  # report progress, so that size limits apply here too
             yield _row(f"{path}, row {number}", value, size * number // len(values))
         return
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(file.lines(), 1):
         if line.strip():
             where = f"{path}, line {number}"
             try:
-                yield _row(where, json.loads(line), lines.read)
+                yield _row(where, json.loads(line), file.read)
             except json.JSONDecodeError as error:
-                yield Row(where, {}, lines.read, f"not JSON: {error.msg}; it begins with {line[:40]!r}")
+                yield Row(where, {}, file.read, f"not JSON: {error.msg}; it begins with {line[:40]!r}")
 
 
-def _is_one_value(path: Path) -> bool:
-    first = next((line.strip() for line in DecodedLines(path) if line.strip()), "{}")
+def _is_one_value(path: Path, encoding: str) -> bool:
+    """Whether the file is a single JSON value, and not one for each line."""
+    first = next((line.strip() for line in TextFile(path, encoding).lines() if line.strip()), "{}")
     try:
         return isinstance(json.loads(first), list)
     except ValueError:

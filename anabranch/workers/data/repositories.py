@@ -70,6 +70,7 @@ def _declares_configs(card: Path) -> bool:
 
 
 def _copy(dataset: Any, max_bytes: int) -> Path:
+    """Cache a dataset's first `max_bytes` as JSON lines, and return that file."""
     path = cache_folder() / f"{dataset._fingerprint}-{max_bytes}" / "rows.jsonl"
     if not path.is_file():
         path.parent.mkdir(parents=True, exist_ok=True)

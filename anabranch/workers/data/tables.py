@@ -1,27 +1,30 @@
-"""Reads lines and CSV or TSV tables as editors and spreadsheets save them. Cells stay text, even `007` and `NA`."""
+"""Reads CSV and TSV tables as spreadsheets save them. Cells stay text, even `007` and `NA`.
+
+The cells' content decides nothing. The header is the first line that names the columns which the caller needs, and
+the delimiter is the one that separates those names.
+"""
 
 from __future__ import annotations
 
-import codecs
 import csv
 import itertools
 import logging
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from statistics import multimode
 from typing import Any, NamedTuple
 
 from anabranch.errors import UsageError
+from anabranch.workers.data.decoding import TextFile
 
 log = logging.getLogger("anabranch.worker")
 
 TABLES = frozenset({".csv", ".tsv"})
-MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32", codecs.BOM_UTF32_BE: "utf-32", codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16", codecs.BOM_UTF8: "utf-8",
-}  # fmt: skip
-_SAMPLED = 200  # lines in which the delimiter and the header are detected
+_HEADER_LINES = 50  # The header must be among so many first lines.
+_NO_DELIMITER = "\x1f"  # A file with one column has none, so its cells may hold commas without quotes.
+
+#: Given a header's names, it returns those that the caller would read, and none if they do not suffice.
+Needed = Callable[[list[str]], Collection[str]]
 
 
 class Row(NamedTuple):
@@ -33,91 +36,92 @@ class Row(NamedTuple):
     problem: str = ""  # why the row could not be parsed
 
 
-class DecodedLines:
-    """Iterates over a file's decoded lines. `read` counts their bytes.
+@dataclass(frozen=True)
+class TableHeader:
+    """The line of a table that names its columns."""
 
-    A byte order mark or valid UTF-8 takes precedence over `encoding`. If that is UTF-8 too, other lines are read as
-    Windows-1252, which Excel writes, with a warning. An empty `encoding` suppresses the warning.
-    """
-
-    def __init__(self, path: Path, encoding: str = "") -> None:
-        self.read = 0
-        self._path = path
-        self._encoding = encoding or "cp1252"
-
-    def __iter__(self) -> Iterator[str]:
-        try:
-            with self._path.open("rb") as binary:
-                head = binary.read(4)
-            wide = next((name for mark, name in MARKS.items() if head.startswith(mark) and name != "utf-8"), None)
-            with self._path.open(encoding=wide or "latin-1", newline="") as file:  # Latin-1 preserves the bytes
-                for number, line in enumerate(file, 1):
-                    data = line.encode("utf-8" if wide else "latin-1")
-                    self.read += len(data)
-                    yield self._decode(data, number).rstrip("\r\n") + "\n"
-        except (OSError, UnicodeError) as error:
-            raise UsageError(f"cannot read {self._path}: {error}") from error
-
-    def _decode(self, data: bytes, number: int) -> str:
-        try:
-            return data.decode("utf-8-sig")
-        except UnicodeDecodeError:
-            if codecs.lookup(self._encoding).name.startswith("utf"):
-                self._encoding = "cp1252"
-                log.warning(
-                    "%s, line %d is not UTF-8, so such lines are read as cp1252; set task.options.encoding if the "
-                    "file has another encoding", self._path, number,
-                )  # fmt: skip
-            return data.decode(self._encoding, "replace")
+    start: int  # the number of lines above it
+    delimiter: str
+    names: list[str]
+    is_padded: bool  # Spaces follow its delimiters, and so do not belong to the cells.
 
 
-def table_rows(path: Path, encoding: str) -> Iterator[Row]:
-    """Yield the rows below the header. Title lines above it and empty rows are not data."""
+def header_of(path: Path, encoding: str, needed: Needed) -> TableHeader:
+    """Find the header with the needed columns. If there is none, return the first line, to show what it names."""
     csv.field_size_limit(2**31 - 1)  # the default rejects cells above 128 kB
-    sample = list(itertools.islice(DecodedLines(path), _SAMPLED))
+    lines = list(itertools.islice(TextFile(path, encoding).lines(), _HEADER_LINES))
     delimiters = "\t,;|" if path.suffix.lower() == ".tsv" else ",;\t|"
-    delimiter = max(delimiters, key=lambda candidate: _header(sample, candidate)[1])
-    start, _ = _header(sample, delimiter)
-    literal = delimiter == "\t" and not _has_valid_quotes(
-        DecodedLines(path)
-    )  # scripts often write TSV without quoting
-    lines = DecodedLines(path, encoding)
+    candidates = list(_candidates(lines, delimiters))
+    fitting = [header for header in candidates if _fits(header, lines, needed)]
+    if not fitting:
+        first = [header for header in candidates if header.start == candidates[0].start]
+        return max(first, key=lambda header: len(header.names), default=TableHeader(0, ",", [], False))
+    found = fitting[0]
+    if _width(found.names) == 1:  # A title such as "Conversations" also fits, but then the header comes next.
+        below = next((header.start for header in candidates if header.start > found.start), None)
+        return next((header for header in fitting if header.start == below and _width(header.names) > 1), found)
+    return found
+
+
+def _candidates(lines: list[str], delimiters: str) -> Iterator[TableHeader]:
+    """Yield each line as a header with each delimiter, except for the lines within a quoted cell."""
+    quotes = 0
+    for start, line in enumerate(lines):
+        if quotes % 2 == 0 and line.strip(f"{delimiters} \n") and not line.startswith("sep="):  # Excel's own hint
+            for delimiter in delimiters:
+                cells = next(csv.reader(lines[start:], delimiter=delimiter, skipinitialspace=True))
+                yield TableHeader(start, delimiter, [cell.strip() for cell in cells], f"{delimiter} " in line)
+        quotes += line.count('"')
+
+
+def _fits(header: TableHeader, lines: list[str], needed: Needed) -> bool:
+    """Whether a line has the needed names. A single one may be a mere cell if a row above it is just as wide."""
+    count = len(needed(header.names))
+    if count != 1:
+        return count > 1
+    above = csv.reader(lines[: header.start], delimiter=header.delimiter)
+    return all(_width(cells) < max(2, len(header.names)) for cells in above)
+
+
+def table_rows(path: Path, encoding: str, needed: Needed) -> Iterator[Row]:
+    """Yield the rows below the header. Title lines above it and empty rows are not data."""
+    header = header_of(path, encoding, needed)
+    names = header.names
+    repeated = [name for name in names if name and names.count(name) > 1]
+    if repeated:
+        raise UsageError(f"{path} has several columns named {repeated[0]!r}: rename all but one")
+    if header.start:
+        log.warning("%s: the header is in line %d, so the lines above it are skipped", path, header.start + 1)
+    # Scripts often write TSV without quoting.
+    is_literal = header.delimiter == "\t" and not _has_valid_quotes(TextFile(path, encoding).lines())
+    file = TextFile(path, encoding)
     reader = csv.reader(
-        lines, delimiter=delimiter, strict=True,
-        quoting=csv.QUOTE_NONE if literal else csv.QUOTE_MINIMAL,
-        skipinitialspace=any(f"{delimiter} " in line for line in sample[start : start + 1]),
-    )  # fmt: skip
-    ended = 0
+        itertools.islice(file.lines(), header.start, None),
+        delimiter=header.delimiter if len(names) > 1 else _NO_DELIMITER,
+        strict=True,
+        quoting=csv.QUOTE_NONE if is_literal else csv.QUOTE_MINIMAL,
+        skipinitialspace=header.is_padded,
+    )
+    ended = header.start
     try:
-        names = [name.strip() for name in next(itertools.islice(reader, start, None), [])]
-        repeated = [name for name in names if name and names.count(name) > 1]
-        if repeated:
-            raise UsageError(f"{path} has several columns named {repeated[0]!r}: rename all but one")
-        ended = reader.line_num
+        next(reader, None)
+        ended = header.start + reader.line_num
         for cells in reader:
             where = f"{path}, line {ended + 1}"
-            ended = reader.line_num
+            ended = header.start + reader.line_num
             if _width(cells) > _width(names):
-                yield Row(where, {}, lines.read, f"the row has more cells than the header; quote any {delimiter!r}")
+                problem = f"the row has more cells than the header; quote any {header.delimiter!r}"
+                yield Row(where, {}, file.read, problem)
             elif _width(cells) and cells != names:  # concatenated files repeat their header
-                yield Row(where, {k: v for k, v in itertools.zip_longest(names, cells) if k}, lines.read)
+                yield Row(where, {k: v for k, v in itertools.zip_longest(names, cells) if k}, file.read)
     except csv.Error as error:  # an unclosed quote swallows later rows, so it cannot be skipped as one row
-        raise UsageError(f"{path}, line {ended + 1}: {error}; close the quote, and double those in a cell") from None
-
-
-def _header(sample: list[str], delimiter: str) -> tuple[int, int]:
-    """Return the index of the header row, and how many rows fit it with this delimiter."""
-    rows = list(csv.reader(sample, delimiter=delimiter, skipinitialspace=True))
-    widths = [0 if row and re.match(r"sep=.?$", row[0]) else _width(row) for row in rows]
-    several = [width for width in widths if width > 1]
-    if 3 * len(several) <= sum(map(bool, widths)):  # a single column
-        return next((index for index, width in enumerate(widths) if width), 0), 0
-    usual = min(multimode(several))
-    start = next(index for index, width in enumerate(widths) if width >= usual)
-    return start, sum(1 < width <= widths[start] for width in widths[start:])
+        raise UsageError(
+            f"{path}, line {ended + 1}: a quoted cell is malformed; close the quote, and double those in a cell"
+        ) from error
 
 
 def _width(cells: list[str]) -> int:
+    """Count a row's cells, without the empty ones at its end."""
     return max((number for number, cell in enumerate(cells, 1) if cell.strip()), default=0)
 
 

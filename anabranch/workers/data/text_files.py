@@ -18,7 +18,7 @@ from unicodedata import normalize
 
 from anabranch._util.values import size_text
 from anabranch.errors import UsageError
-from anabranch.workers.data.records import RECORDS, columns_of, columns_of_each, spelled, without_copies
+from anabranch.workers.data.records import RECORDS, columns_of, columns_of_each, only, spelled, without_copies
 
 log = logging.getLogger("anabranch.worker")
 
@@ -42,7 +42,7 @@ _NO_TEXT = bytes({*range(32), 127} - set(b"\t\n\v\f\r\x1b"))  # control characte
 _NAMED = 5  # extensions listed in the warning
 
 
-def text_files(directory: Path | None, column: str = "") -> list[Path]:
+def text_files(directory: Path | None, column: str = "", encoding: str = "") -> list[Path]:
     """List the text files in `directory` (a folder, a file, or None for the standard library) in a fixed order. With
     `column`, list the record files that have it. Raises `UsageError` if there are none."""
     if directory is None:
@@ -55,13 +55,13 @@ def text_files(directory: Path | None, column: str = "") -> list[Path]:
         found = [path for path, linked in _walk(root, _STDLIB_SKIPS) if path.suffix == ".py" and not linked]
     elif directory.is_file():
         root = directory.parent
-        found = _with_column([directory], column) if column else _single(directory)
+        found = _with_column([directory], column, encoding) if column else _single(directory)
     else:
         _check_folder(directory)
         root = directory
         there = _Folder.of(directory)
         if column:
-            found = _with_column(there.records(), column)
+            found = _with_column(there.records(), column, encoding)
         else:
             found = there.text()
     return sorted(found, key=lambda path: _name(path, root))
@@ -113,6 +113,7 @@ class Beyond:
     first: Path | None = None
 
     def add(self, path: Path, read: int = 0) -> None:
+        """Record a file of which only `read` bytes were used."""
         self.files += 1
         self.size += max(0, path.stat().st_size - read)
         self.first = self.first or path
@@ -152,12 +153,17 @@ class _Folder:
         return folder
 
     def records(self) -> list[Path]:
+        """List the record files, including those in symlinked folders."""
         found = [path for path in (*self.known, *self.others) if path.suffix.lower() in RECORDS]
         if not found:
             raise UsageError(f"no record files in {self.root}: a column requires one of {' '.join(sorted(RECORDS))}")
         return found
 
     def text(self) -> list[Path]:
+        """List the files to read as plain text, and warn of the rest.
+
+        `others` count only if they are the majority.
+        """
         tables = [path for path in self.others if path.suffix.lower() == ".parquet"]
         known = _size(self.known)
         if _size(self.others) > known:
@@ -180,11 +186,14 @@ class _Folder:
         if lines:
             log.warning(
                 "%d files are JSON lines (%s …) and are used verbatim, including keys and braces: %s",
-                len(lines), lines[0], _ask_for_column(lines[0]),
-            )  # fmt: skip
+                len(lines),
+                lines[0],
+                _ask_for_column(lines[0]),
+            )
         return found
 
     def _log_files(self, found: list[Path], left: list[Path], tables: list[Path]) -> None:
+        """Log one warning about all skipped files."""
         if not _size(left):
             return
         kinds = Counter(
@@ -201,8 +210,14 @@ class _Folder:
             remedy = "give text files a .txt extension or their own folder"
         log.warning(
             "%s: reading %s as text; skipped %s, such as %s: %s%s; %s",
-            self.root, size_text(_size(found)), size_text(_size(left)), left[0].name, listed, more, remedy,
-        )  # fmt: skip
+            self.root,
+            size_text(_size(found)),
+            size_text(_size(left)),
+            left[0].name,
+            listed,
+            more,
+            remedy,
+        )
 
 
 def _single(path: Path) -> list[Path]:
@@ -213,8 +228,9 @@ def _single(path: Path) -> list[Path]:
     return _Folder(path, [path]).text()
 
 
-def _with_column(files: list[Path], column: str) -> list[Path]:
-    columns = columns_of_each(files)
+def _with_column(files: list[Path], column: str, encoding: str) -> list[Path]:
+    """Keep the record files that have the column, with a warning about the others."""
+    columns = columns_of_each(files, encoding, only(column))
     found = [path for path in columns if spelled(column, columns[path])]
     without = next((path for path in columns if not spelled(column, columns[path])), None)
     if without is not None:
@@ -235,13 +251,14 @@ def _with_column(files: list[Path], column: str) -> list[Path]:
 
 def _ask_for_column(path: Path) -> str:
     try:
-        there = f" (available: {', '.join(columns_of(path))})"
+        there = f" (available: {', '.join(columns_of(path, '', lambda names: names))})"
     except UsageError:  # the extension is wrong, or pyarrow is missing
         there = ""
     return f"select the text column with task.options.column{there}"
 
 
 def _readable(files: Iterable[Path]) -> Iterator[Path]:
+    """Yield the files that look like text."""
     texts = Counter[str]()
     others = Counter[str]()
     for path in files:

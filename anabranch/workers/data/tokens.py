@@ -24,7 +24,8 @@ from numpy.typing import NDArray
 
 from anabranch._util.values import folder
 from anabranch.errors import UsageError
-from anabranch.workers.data.corpus import Decoder, encodings, none_empty
+from anabranch.workers.data.corpus import none_empty
+from anabranch.workers.data.decoding import TextFile
 from anabranch.workers.data.records import TextColumn
 from anabranch.workers.data.text_files import Beyond, sides, text_files
 from anabranch.workers.member.log_lines import Waiting
@@ -32,7 +33,6 @@ from anabranch.workers.member.log_lines import Waiting
 log = logging.getLogger("anabranch.worker")
 
 Tokens = NDArray[Any]  # uint16 or uint32
-_PIECE_BYTES = 1 << 20  # text per tokenizer call
 _RECORDS = 1000  # records per tokenizer call
 
 _Texts = Iterator[tuple[list[str], int, int]]  # texts, their size in bytes, and the file offset reached
@@ -53,11 +53,11 @@ class TokenCorpus:
 
 
 def load_tokens(
-    directory: Path | None, tokenizer: Any, max_bytes: int, encoding: str = "utf-8", column: str = ""
+    directory: Path | None, tokenizer: Any, max_bytes: int, encoding: str = "", column: str = ""
 ) -> TokenCorpus:
     """Tokenize up to `max_bytes` of `text_files`, or load the cached result. The end token, if any, follows each file
-    or record. Raises `UsageError` if there is no text or a file is not in `encoding`."""
-    files = text_files(directory, column)
+    or record. Raises `UsageError` if there is no text or a file cannot be decoded."""
+    files = text_files(directory, column, encoding)
     place = cache_folder() / _key(files, tokenizer, max_bytes, encoding, column, directory)
     found = _kept(place)
     if found is None:
@@ -83,7 +83,7 @@ def _kept(place: Path) -> tuple[TokenCorpus, str] | None:
     try:
         meta = json.loads((place / "meta.json").read_text(encoding="utf-8"))
         train, heldout = (np.load(place / f"{name}.npy", mmap_mode="r") for name in ("train", "heldout"))
-    except (OSError, ValueError, EOFError):
+    except OSError, ValueError, EOFError:
         return None
     return TokenCorpus(train, heldout, meta["fingerprint"]), meta["beyond"]
 
@@ -97,6 +97,7 @@ def cache_folder() -> Path:
 
 
 def vocabulary_of(tokenizer: Any) -> str:
+    """Return a text that identifies the tokenizer, for the key of a cache."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is not None:
         return str(backend.to_str())
@@ -108,7 +109,7 @@ def _key(
 ) -> str:
     """Hash the tokenizer, file sizes and times, and the held-out split, which depends on the root folder. Hashing the
     contents would cost as much time as the cache saves."""
-    digest = hashlib.sha256(f"4 {max_bytes} {tokenizer.eos_token_id} {len(tokenizer)} {encoding} {column}".encode())
+    digest = hashlib.sha256(f"5 {max_bytes} {tokenizer.eos_token_id} {len(tokenizer)} {encoding} {column}".encode())
     digest.update(vocabulary_of(tokenizer).encode())
     for part, _ in sides(files, directory, max_bytes):
         for path in part:
@@ -126,6 +127,7 @@ def _make(
     max_bytes: int,
     tokens: Callable[[list[Path], int, Beyond], Tokens],
 ) -> None:
+    """Tokenize the files, and store the result atomically as the cache entry `place`."""
     beyond = Beyond()
     parts = [tokens(part, limit, beyond) for part, limit in sides(files, directory, max_bytes)]
     train, heldout = none_empty(parts, "tokens", directory)
@@ -155,6 +157,7 @@ def _make(
 def _tokens(
     files: list[Path], limit_bytes: int, beyond: Beyond, *, tokenizer: Any, encoding: str, column: str
 ) -> Tokens:
+    """Tokenize files until `limit_bytes` are read, and note the rest in `beyond`."""
     dtype: Any = np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32
     if tokenizer.eos_token_id is None:
         end = []
@@ -163,7 +166,6 @@ def _tokens(
     parts: list[Tokens] = []
     waiting = Waiting()
     read = 0
-    named = {} if column else encodings(files, encoding)
     for path in files:
         if limit_bytes <= 0:
             beyond.add(path)
@@ -171,7 +173,7 @@ def _tokens(
         if column:
             texts = _records(path, column, encoding)
         else:
-            texts = _texts(path, limit_bytes, named[path])
+            texts = _texts(path, limit_bytes, encoding)
         for batch, size, of_file in texts:
             limit_bytes -= size
             waiting.on("tokenizing text", f"{read / 1e6:,.0f} MB so far, now {path.name}")
@@ -197,23 +199,8 @@ def _records(path: Path, column: str, encoding: str) -> _Texts:
 
 
 def _texts(path: Path, limit_bytes: int, encoding: str) -> _Texts:
-    decoder = Decoder(path, encoding)
-    read = 0
-    for piece in _pieces(path, limit_bytes):
-        read += len(piece)
-        yield [decoder.decode(piece)], len(piece), read
-    if read < limit_bytes:  # the whole file was read
-        decoder.end()
-
-
-def _pieces(path: Path, limit_bytes: int) -> Iterator[bytes]:
-    """Yield the file in pieces, ending at line breaks where possible."""
-    try:
-        with path.open("rb") as file:
-            while limit_bytes > 0 and (piece := file.read(min(_PIECE_BYTES, limit_bytes))):
-                if len(piece) == _PIECE_BYTES:
-                    piece += file.readline(_PIECE_BYTES)
-                limit_bytes -= len(piece)
-                yield piece
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error}") from error
+    file = TextFile(path, encoding)
+    before = 0
+    for piece in file.pieces(limit_bytes):
+        yield [piece], file.read - before, file.read
+        before = file.read

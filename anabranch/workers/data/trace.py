@@ -3,15 +3,15 @@
 It is only useful where training is bit-reproducible, so it stays local. Each process writes one file of msgpack
 arrays, whose first item is the entry's kind:
 
-    began     the run's definition, the worker's name, its own task and options, torch's version
+    began     the run's definition, the worker's name, its own task and options, the releases of torch and Anabranch
     life      number of the incarnation that follows
-    seeded    seed of the worker's own batches; before release 0.3.0 it was the run's seed
+    seeded    seed of the worker's own batches
     took      epoch and indices of a batch of the shared dataset
     step      a training step, and its learning rate
     adopted   fragment, digest of the version, whether unmerged work was kept, tokens of ours that were in it
     recovered fragments that were not finite and went back to their bases, and with them the optimizer's averages
     copied    fragment, digest of its base, tokens: a Δ, which may have been sent
-    parcel    fragment, number, tokens, and since 0.8.0 the buffer elements whose whole Δ it has: a pushed update
+    parcel    fragment, number, tokens, and the buffer elements whose whole Δ it has: a pushed update
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ import secrets
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgpack
 
 from anabranch._util.shuffle import Indices
+from anabranch._version import VERSION
 from anabranch.errors import UsageError
 from anabranch.workers.data.datasets import Shards
 
@@ -33,10 +34,8 @@ log = logging.getLogger("anabranch.worker")
 
 SUFFIX = ".diary"
 
-T = TypeVar("T")
 
-
-class Diary:
+class TrainingTrace:
     """Writes the trace from which a worker's training can be replayed.
 
     The training thread writes it, and flushes it before each contribution so that a crash loses nothing needed.
@@ -49,7 +48,7 @@ class Diary:
         except OSError as error:
             raise UsageError(f"--diary {folder}: cannot be written: {error.strerror}") from None
         self._pack = msgpack.Packer().pack
-        self.note("began", {"name": name, **about})
+        self.note("began", {"name": name, "release": VERSION, **about})
 
     def note(self, what: str, *details: Any) -> None:
         """Append an entry. A write error ends the trace, but not training."""
@@ -70,23 +69,23 @@ class Diary:
             self._file.close()
 
 
-class Noted(Generic[T]):
+class Noted[T]:
     """A shared dataset that records each batch in a training trace."""
 
-    def __init__(self, shards: Shards[T], diary: Diary) -> None:
+    def __init__(self, shards: Shards[T], trace: TrainingTrace) -> None:
         self._shards = shards
-        self._diary = diary
+        self._trace = trace
         self.fingerprint = shards.fingerprint
 
     def __len__(self) -> int:
         return len(self._shards)
 
     def batch(self, indices: Indices, epoch: int) -> T:
-        self._diary.note("took", epoch, [int(index) for index in indices])
+        self._trace.note("took", epoch, [int(index) for index in indices])
         return self._shards.batch(indices, epoch)
 
 
-def read_diary(path: Path) -> Iterator[list[Any]]:
+def read_trace(path: Path) -> Iterator[list[Any]]:
     """Yield the entries in order, ignoring a truncated last one."""
     with path.open("rb") as file:
         yield from msgpack.Unpacker(file)

@@ -17,13 +17,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import Any, SupportsInt, TypeVar, cast
+from typing import Any, Self, SupportsInt, cast
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from anabranch._util.compat import Self
 from anabranch._util.shuffle import Indices
 from anabranch.errors import IslandBroken, MemberRefused, PayloadError, UsageError
 from anabranch.merge.fragments import Layout
@@ -51,7 +50,6 @@ from anabranch.workers.session.participation import Companion, Participation
 
 log = logging.getLogger("anabranch.worker")
 
-T = TypeVar("T")
 
 _ANY_BUFFER = MergeSpec(buffers=("*",))
 # Flags before the per-fragment ones: error, stopped, paused, global tokens, loss wanted, diverged.
@@ -106,6 +104,7 @@ class _Others(Companion):
         return self._took_over
 
     def take_adopted(self) -> list[int]:
+        """Return the fragments that were adopted since the last call."""
         adopted = sorted(self._adopted)
         self._adopted.clear()
         return adopted
@@ -184,9 +183,15 @@ class Island(Participation):
         self._others.selection = self._selection
         self._offload_base = offload_base
         self._make_leader = partial(
-            Session, url, model, optimizer, companion=self._others, on_adopt=on_adopt, offload_base=offload_base,
+            Session,
+            url,
+            model,
+            optimizer,
+            companion=self._others,
+            on_adopt=on_adopt,
+            offload_base=offload_base,
             **options,
-        )  # fmt: skip
+        )
         self._introduced: _Introduction | None = None
         self._wants_loss = True
         self._closed = False
@@ -243,6 +248,8 @@ class Island(Participation):
         self.notice.let_go()
 
     def _leave_together(self, reason: str, drain_s: float, final_s: float) -> None:
+        """Let rank 0 close its session, and give all ranks the versions that it has adopted meanwhile."""
+
         def leave() -> list[int]:
             assert self._leader is not None
             self._leader.close(reason, drain_s=drain_s, final_s=final_s)
@@ -280,7 +287,7 @@ class Island(Participation):
 
     # --- training -----------------------------------------------------------------------------------------
 
-    def _batches(self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]:
+    def _batches[T](self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]:
         """Iterate over this rank's batches. The loop ends on all ranks when one runs out of data or gets a signal.
 
         A data error is raised on its rank, and as `IslandBroken` on the others. Batches of `Shards` are split by
@@ -293,7 +300,8 @@ class Island(Participation):
                 yield from self._shared_out(cast("Shards[T]", source), batch)
         self._share()  # broadcast the reason for stopping
 
-    def _own(self, source: Iterable[T]) -> Iterator[T]:
+    def _own[T](self, source: Iterable[T]) -> Iterator[T]:
+        """Yield this rank's own batches, until any rank's data ends or fails, or the run stops."""
         items = iter(source)
         nothing = object()
         while True:
@@ -313,7 +321,8 @@ class Island(Participation):
                 return
             yield cast("T", item)
 
-    def _shared_out(self, shards: Shards[T], batch: int) -> Iterator[T]:
+    def _shared_out[T](self, shards: Shards[T], batch: int) -> Iterator[T]:
+        """Yield this rank's part of each batch that rank 0 takes from the shared dataset."""
         if self._leader is not None:
             taken = self._leader.batches(_Numbers(shards), batch * self._ranks.size)
         else:
@@ -384,7 +393,7 @@ class Island(Participation):
     def _sum_over_ranks(self, value: float) -> float:
         return self._ranks.sum([value])[0]
 
-    def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
+    def _on_rank_0[T](self, work: Callable[[Controls], T]) -> T:
         result = self._ranks.from_rank_0(lambda: cast("Session", self._leader)._on_rank_0(work))
         for fragment in self._share():
             self._spread(fragment)
@@ -485,9 +494,14 @@ class Island(Participation):
         leader.start()
         assert leader.layout is not None
         return _Introduction(
-            leader.name, names_in(leader.layout), leader.cold, self._others.begin(), leader.data_seed,
-            leader.layout, self._selection.child,
-        )  # fmt: skip
+            leader.name,
+            names_in(leader.layout),
+            leader.cold,
+            self._others.begin(),
+            leader.data_seed,
+            leader.layout,
+            self._selection.child,
+        )
 
     def _take_over(self, fragments: list[list[str]]) -> None:
         """Broadcast the warm-start optimizer state from rank 0, one fragment at a time."""
@@ -555,6 +569,7 @@ class Island(Participation):
             self._adopter.put(values)
 
     def _spread_buffers(self, buffers: list[Buffer]) -> None:
+        """Give all ranks the values that these buffers have on rank 0."""
         if not buffers:
             return
         where = next(self._model.parameters()).device

@@ -6,15 +6,13 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 
 from anabranch import errors
 from anabranch.errors import AnabranchError, IslandBroken
-
-T = TypeVar("T")
 
 # Rank 0 may wait long: for a run to begin, for data, for the rest of a duty cycle. A rank that dies is noticed by its
 # closed connection, one that hangs by the timeout of the model's own collectives.
@@ -33,9 +31,9 @@ def group_beside(numbers: list[int]) -> dist.ProcessGroup:
             "network interface between them, because Anabranch uses gloo beside NCCL. Then start it again, with "
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 if torchrun restarts ranks"
         ) from error
+    assert isinstance(made, dist.ProcessGroup), "this rank is in the group"
     dist.distributed_c10d._set_pg_timeout(PATIENCE, made)  # torch has no public way to change it after the rendezvous
-    group: dist.ProcessGroup = made
-    return group
+    return made
 
 
 class Ranks:
@@ -86,22 +84,26 @@ class Ranks:
         return True
 
     def sum(self, values: list[float]) -> list[float]:
+        """Add up each of the values over all ranks."""
         total = torch.tensor(values, dtype=torch.float64)  # exact for integers up to 2⁵³
         self.together(lambda: dist.all_reduce(total, group=self.group))
         result: list[float] = total.tolist()
         return result
 
     def broadcast_object(self, value: Any) -> Any:
+        """Return rank 0's `value` on every rank."""
         box = [value if self.rank == 0 else None]
         self.together(lambda: dist.broadcast_object_list(box, self.first, group=self.group))
         return box[0]
 
-    def all_gather_object(self, value: T) -> list[T]:
+    def all_gather_object[T](self, value: T) -> list[T]:
+        """Return every rank's `value`, in the order of the ranks."""
         box: list[Any] = [None] * self.size
         self.together(lambda: dist.all_gather_object(box, value, group=self.group))
         return box
 
     def send(self, value: object, rank: int, group: dist.ProcessGroup | None = None) -> None:
+        """Send `value` to a rank, blocking until it calls `receive`."""
         self.together(lambda: dist.send_object_list([value], group=group or self.group, group_dst=rank))
 
     def receive(self, rank: int, group: dist.ProcessGroup | None = None) -> Any:
@@ -110,12 +112,13 @@ class Ranks:
         return box[0]
 
     def broadcast_error(self, error: Exception | None) -> Exception:
+        """Return rank 0's `error` on every rank. The others pass None."""
         result = self.broadcast_object(_wire(error) if error is not None else None)
         if error is not None:
             return error
         return _from_wire(result)
 
-    def from_rank_0(self, work: Callable[[], T]) -> T:
+    def from_rank_0[T](self, work: Callable[[], T]) -> T:
         """Run `work` on rank 0, and broadcast its result or exception."""
         result: Any = None
         error: Exception | None = None
@@ -135,6 +138,8 @@ class Ranks:
 
 @dataclass(frozen=True)
 class _WireError:
+    """An exception in the form in which it is sent to other ranks."""
+
     kind: str
     text: str
 

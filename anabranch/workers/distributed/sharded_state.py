@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch.errors import IslandBroken, StateUnusable
 from anabranch.merge.fragments import Layout
@@ -20,10 +20,10 @@ from anabranch.workers.distributed.sharded_store import ShardedStore
 from anabranch.workers.member.versions.warm_start import Parts, StateFragment
 from anabranch.workers.model.optimizer_state import OptimizerState, State, StateShards, pack, parameter_of, unpacked
 
-T = TypeVar("T")
-
 
 class _OptimizerStateCommand(IntEnum):
+    """What rank 0 asks the other ranks to do with their optimizer state."""
+
     GIVE = 0
     TAKE = 1
     DROP = 2
@@ -105,6 +105,7 @@ class ShardedState:
         return self._made
 
     def _put(self, share: State, *, first: bool, last: bool) -> int | None:
+        """Check this rank's share of a received part, and finish after the last one. All ranks fail together."""
         own = self._own
         if first:
             self._together(own.begin)
@@ -117,7 +118,7 @@ class ShardedState:
             own.undo()
             raise
 
-    def _together(self, work: Callable[[], T]) -> T:
+    def _together[T](self, work: Callable[[], T]) -> T:
         """Run `work` on all ranks. If one fails, all raise `StateUnusable`."""
         done: Any = None
         reason: str | None = None
@@ -137,6 +138,7 @@ class ShardedState:
     # --- ranks other than 0 -------------------------------------------------------------------------------
 
     def _do(self, what: int) -> None:
+        """Carry out a command of rank 0 on another rank."""
         with suppress(StateUnusable):  # rank 0 logs the reason
             match _OptimizerStateCommand(what):
                 case _OptimizerStateCommand.GIVE:

@@ -41,6 +41,8 @@ _Vector = Float32 | memoryview  # a whole fragment, in float32 or packed
 
 
 class _RankCommand(IntEnum):
+    """An operation on the store, which rank 0 orders and every rank performs on its shard."""
+
     DONE = 0
     PREPARE = 1  # create the store of the local shard
     DELTA = 2
@@ -275,6 +277,7 @@ class ShardedStore(PackedParameters):
         alpha: float = 0.0,
         sent: _Prefetch = _Prefetch.NOW,
     ) -> None:
+        """Broadcast a command from rank 0 to the other ranks."""
         order = torch.tensor([what, fragment, vectors, sent, alpha], dtype=torch.float64)
         self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
 
@@ -303,6 +306,7 @@ class ShardedStore(PackedParameters):
         return self._gathering.submit(shares.join, share, form).result
 
     def _prefetch(self, fragment: int, vectors: Sequence[_Vector], *, packed: bool) -> None:
+        """Send the other ranks their shares of a version ahead of its adoption, unless one is waiting already."""
         with self._expecting:
             if self._expected is not None:
                 return  # the buffer holds only one version
@@ -372,6 +376,7 @@ class ShardedStore(PackedParameters):
         return self._layout
 
     def agree(self, hold: list[bool]) -> list[bool]:
+        """Combine the flags of all ranks with a logical AND."""
         flags = torch.tensor(hold, dtype=torch.uint8)
         self._ranks.together(lambda: dist.all_reduce(flags, dist.ReduceOp.MIN, group=self._ranks.group))
         return [bool(value) for value in flags.tolist()]
@@ -409,6 +414,7 @@ class ShardedStore(PackedParameters):
         return store.rebase_packed(fragment, version, updates)
 
     def _do(self, what: _RankCommand, fragment: int, shares: list[Bytes], alpha: float) -> Any:
+        """Carry out a command on this rank's own shard."""
         store = self._own
         vectors = [share.view(np.float32) for share in shares]
         assert store is not None

@@ -40,18 +40,21 @@ class Shares:
         return np.unique(np.concatenate([cover.shared for cover in self.covers]))
 
     def size(self, rank: int, form: Form) -> int:
+        """Count the bytes of the share of a rank other than 0."""
         if form != "fp32":
             return encoded_bytes(form, self.covers[rank].size)
         places = [self._places[rank][tensor.name] for tensor in self.fragment.tensors if not tensor.is_buffer]
         return encoded_bytes(form, sum(math.prod(axis.stop - axis.start for axis in place) for place in places))
 
     def cut(self, whole: Bytes, rank: int, form: Form) -> Bytes:
+        """Copy a rank's share out of a whole payload."""
         parts = [view.reshape(-1) for view in self._views(whole, rank, form)]
         if parts:
             return np.concatenate(parts).view(np.uint8)
         return np.empty(0, np.uint8)
 
     def join(self, share_of: Callable[[int], Bytes], form: Form) -> Bytes:
+        """Assemble a whole payload from the shares that `share_of` returns by rank."""
         whole = np.empty(encoded_bytes(form, self.fragment.size, self.fragment.exact), np.uint8)
         for rank in self._givers:
             share = share_of(rank)
@@ -62,6 +65,7 @@ class Shares:
         return whole
 
     def _views(self, whole: Bytes, rank: int, form: Form) -> Iterator[NDArray[Any]]:
+        """Yield the parts of a whole payload that belong to a rank. Only rank 0 has the buffers."""
         if form != "fp32":
             yield from self.covers[rank].views(whole, form, buffers=rank == 0)
             return

@@ -20,11 +20,42 @@ log = logging.getLogger("anabranch.worker")
 #: The values of `peft_type` whose exports are tested to give the trained model's logits. Methods that derive
 #: frozen state from the base weights are left out, because it may differ between devices.
 METHODS = (
-    "LORA", "ADAPTION_PROMPT", "BEFT", "BOFT", "C3A", "CARTRIDGE", "DEFT", "DELORA", "FOURIERFT", "GLORA", "GRALORA",
-    "HIRA", "HRA", "IA3", "LILY", "LN_TUNING", "LOHA", "LOKR", "MISS", "MULTITASK_PROMPT_TUNING", "OFT", "PEANUT",
-    "POLY", "PREFIX_TUNING", "PROMPT_TUNING", "PVERA", "P_TUNING", "RANDLORA", "ROAD", "TINYLORA",
-    "TRAINABLE_TOKENS", "UNILORA", "VBLORA", "VERA", "WAVEFT",
-)  # fmt: skip
+    "LORA",
+    "ADAPTION_PROMPT",
+    "BEFT",
+    "BOFT",
+    "C3A",
+    "CARTRIDGE",
+    "DEFT",
+    "DELORA",
+    "FOURIERFT",
+    "GLORA",
+    "GRALORA",
+    "HIRA",
+    "HRA",
+    "IA3",
+    "LILY",
+    "LN_TUNING",
+    "LOHA",
+    "LOKR",
+    "MISS",
+    "MULTITASK_PROMPT_TUNING",
+    "OFT",
+    "PEANUT",
+    "POLY",
+    "PREFIX_TUNING",
+    "PROMPT_TUNING",
+    "PVERA",
+    "P_TUNING",
+    "RANDLORA",
+    "ROAD",
+    "TINYLORA",
+    "TRAINABLE_TOKENS",
+    "UNILORA",
+    "VBLORA",
+    "VERA",
+    "WAVEFT",
+)
 
 
 def check_exportable(model: Any, *, is_required: bool = False) -> None:
@@ -79,6 +110,7 @@ def _trained_parts(model: Any, adapter: str) -> dict[str, set[bool]]:
 
 
 def unsupported_method(adapter: str, method: object) -> str | None:
+    """Return why an adapter of this PEFT method cannot be exported, or None if it can."""
     if method in METHODS:
         return None
     return f"adapter {adapter!r} has peft_type = {method!r}, which `anabranch export` does not support"
@@ -93,6 +125,7 @@ def has_trained_rows(table: Any, rows: range) -> bool:
 
 
 def _warn_of_frozen_rows(model: Any) -> None:
+    """Warn if the script has added tokens whose embeddings it does not train."""
     from transformers.utils import cached_file
 
     with suppress(OSError, ValueError, KeyError, AttributeError):  # The model has no saved config, or no tokens.
@@ -105,5 +138,6 @@ def _warn_of_frozen_rows(model: Any) -> None:
         if not all(has_trained_rows(table, added) for table in tables if table is not None):
             log.warning(
                 "%d added tokens have frozen rows, which are neither synchronized nor exported: put the embeddings "
-                "and the head in modules_to_save, or save the resized model and load it on every worker", len(added),
-            )  # fmt: skip
+                "and the head in modules_to_save, or save the resized model and load it on every worker",
+                len(added),
+            )

@@ -47,7 +47,7 @@ def adapter_of(
     """Return the tensors and config for PEFT's `from_pretrained`.
 
     `config` is an adapter_config.json, its folder, or the base model's folder. `kept` holds the configs stored in the
-    run (since 0.2.0). Without either, ranks and modules come from the tensors and the scale from the `hf` task's
+    run, if any. Without either, ranks and modules come from the tensors and the scale from the `hf` task's
     options. Raises `CheckpointError` for unsupported or mismatched tensors, and `UsageError` if the scale is unknown.
     """
     found = {name: _LORA.fullmatch(name) for name in tensors}
@@ -164,6 +164,7 @@ def scale_of(described: Mapping[str, Any], module: str, rank: int) -> float:
 
 
 def base_of(task: Mapping[str, Any], config: Path | None, declared: Mapping[str, Any]) -> str | None:
+    """Return the base model that `--config` names, or else the one in the adapter's config or the task."""
     if config is not None and _adapter_config(config) is None:
         return str(config if config.is_dir() else config.parent)
     of_task = task.get("options", {}).get("model")
@@ -172,6 +173,7 @@ def base_of(task: Mapping[str, Any], config: Path | None, declared: Mapping[str,
 
 
 def _scale_and_base(task: Mapping[str, Any], config: Path | None, declared: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete an adapter's config with its base model. Raises `UsageError` if `lora_alpha` is unknown."""
     options = task.get("options", {})
     base = base_of(task, config, declared)
     if not declared and task.get("name") == "hf":

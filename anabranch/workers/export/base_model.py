@@ -118,6 +118,10 @@ def _name_in_base(name: str) -> str:
 
 
 def _check_absent(base: str, absent: Mapping[str, bool], supplied: Collection[str]) -> None:
+    """Check the tensors that neither the base model nor the checkpoint supplies.
+
+    `absent` tells for each whether the base model has it in another shape, which is an error. Others get a warning.
+    """
     lacking = [name for name in absent if name not in supplied]
     reshaped = [name for name in lacking if absent[name]]
     if reshaped:
@@ -127,8 +131,10 @@ def _check_absent(base: str, absent: Mapping[str, bool], supplied: Collection[st
     if lacking:
         log.warning(
             "neither %s nor the checkpoint has %r (one of %d tensors), so the export has new random values for it",
-            base, lacking[0], len(lacking),
-        )  # fmt: skip
+            base,
+            lacking[0],
+            len(lacking),
+        )
 
 
 def _fill(model: Any, base: str, tensors: Mapping[str, NDArray[Any]]) -> None:

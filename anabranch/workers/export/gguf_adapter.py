@@ -17,9 +17,15 @@ from anabranch.workers.export.adapters import scale_of
 FILE = "adapter.gguf"
 #: GGUF's architecture for each `model_type` of transformers.
 ARCHITECTURES = {
-    "llama": "llama", "mistral": "llama", "qwen2": "qwen2", "qwen3": "qwen3",
-    "gemma": "gemma", "gemma2": "gemma2", "gemma3": "gemma3", "gemma3_text": "gemma3",
-}  # fmt: skip
+    "llama": "llama",
+    "mistral": "llama",
+    "qwen2": "qwen2",
+    "qwen3": "qwen3",
+    "gemma": "gemma",
+    "gemma2": "gemma2",
+    "gemma3": "gemma3",
+    "gemma3_text": "gemma3",
+}
 _LORA = re.compile(r"base_model\.model\.(.+)\.lora_([AB])\.weight")
 
 

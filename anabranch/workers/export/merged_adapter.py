@@ -17,6 +17,7 @@ log = logging.getLogger("anabranch.export")
 
 
 def load_adapter(base: Base, folder: Path) -> Any:
+    """Return a `PeftModel` of the base model and the adapter in `folder`."""
     from peft import PeftModel
 
     with safe_open(folder / ADAPTER_WEIGHTS, "np") as file:
@@ -26,6 +27,7 @@ def load_adapter(base: Base, folder: Path) -> Any:
 
 
 def write_merged(out: Path, base: Base, adapted: Any, max_shard_mb: int) -> None:
+    """Write the base model with the adapter of its `PeftModel`, `adapted`, merged in."""
     _untie(base.model)
     try:
         merged = adapted.merge_and_unload().to(base.dtype)  # added up in float32, and rounded once

@@ -38,8 +38,7 @@ from anabranch.workers.export.base_model import load_base, published_tensors
 from anabranch.workers.export.gguf_adapter import FILE, write_gguf
 from anabranch.workers.export.merged_adapter import load_adapter, write_merged
 from anabranch.workers.export.model_parts import Tensors, split_parts
-from anabranch.workers.export.origin import CONFIG as CONFIG
-from anabranch.workers.export.origin import base_names, folder_of, from_hub, has_weights, local_base
+from anabranch.workers.export.origin import CONFIG, base_names, folder_of, from_hub, has_weights, local_base
 from anabranch.workers.export.rebuilt_adapter import rebuild, write_rebuilt
 from anabranch.workers.export.settings_files import BESIDE_CONFIG, write_settings
 from anabranch.workers.export.stop_token import add_stop_token
@@ -98,6 +97,7 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
 
 
 def _write_model(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
+    """Export a checkpoint that holds a whole model, and no adapter."""
     if options.format in ("gguf", "merged"):
         otherwise = "--format hf" + (", and convert_hf_to_gguf.py of llama.cpp" if options.format == "gguf" else "")
         raise UsageError(
@@ -210,6 +210,7 @@ def _write_lora(
 def _write_other_adapter(
     restored: Restored, tensors: Tensors, of_base: Tensors, out: Path, options: ExportOptions
 ) -> str | None:
+    """Export adapters other than one plain LoRA, for which PEFT has to rebuild the model."""
     if options.format == "gguf":
         raise UsageError(
             "--format gguf is for one plain LoRA adapter: use --format merged, and convert_hf_to_gguf.py of llama.cpp"
@@ -263,6 +264,7 @@ def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
 
 
 def _read_config(source: Path) -> tuple[dict[str, Any], Path]:
+    """Return the config that a file or folder holds, and the folder that it is in."""
     path = source / CONFIG if source.is_dir() else source
     try:
         config = json.loads(path.read_bytes())
@@ -348,6 +350,7 @@ def _with_backbone(
 
 
 def _as_saved(tensors: Tensors, model: Any) -> Tensors:
+    """Convert tensors from their names in memory to those of published models."""
     import torch
 
     try:
@@ -496,6 +499,7 @@ def _write_shards(folder: Path, tensors: Tensors, limit: int) -> None:
 
 
 def _split(tensors: Tensors, limit: int) -> list[Tensors]:
+    """Divide the tensors, in order, into shards of at most `limit` bytes. A larger tensor gets its own."""
     shards: list[Tensors] = [{}]
     filled = 0
     for name, array in tensors.items():

@@ -14,6 +14,7 @@ CONFIG = "config.json"
 
 
 def base_names(restored: Restored) -> list[str]:
+    """List the model's folders or hub names, as given by the task and by the first worker."""
     named = restored.manifest["spec"].get("task", {}).get("options", {}).get("model")
     return [name for name in (named, restored.description.get("name")) if isinstance(name, str) and name]
 

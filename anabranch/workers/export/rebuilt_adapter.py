@@ -41,6 +41,7 @@ def rebuild(base: Base, kept: Mapping[str, Any], tensors: Mapping[str, Float32],
 
 
 def _wrap(base: Base, configs: Mapping[str, Any]) -> Any:
+    """Return a `PeftModel` of the base model with a new adapter for each stored config."""
     import peft
 
     model: Any = None

@@ -20,19 +20,33 @@ log = logging.getLogger("anabranch.export")
 
 _TOKENIZER_CONFIG = "tokenizer_config.json"
 _VOCABULARY = (
-    "vocab.json", "vocab.txt", "merges.txt", "normalizer.json", "tokenizer.model", "spiece.model", "spm.model",
-    "sentencepiece.bpe.model", "source.spm", "target.spm",
-)  # fmt: skip
+    "vocab.json",
+    "vocab.txt",
+    "merges.txt",
+    "normalizer.json",
+    "tokenizer.model",
+    "spiece.model",
+    "spm.model",
+    "sentencepiece.bpe.model",
+    "source.spm",
+    "target.spm",
+)
 _TOKENIZER = (
-    TOKENIZER, _TOKENIZER_CONFIG, "special_tokens_map.json", "added_tokens.json", "chat_template.jinja",
-    "chat_template.json", *_VOCABULARY,
-)  # fmt: skip
+    TOKENIZER,
+    _TOKENIZER_CONFIG,
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.jinja",
+    "chat_template.json",
+    *_VOCABULARY,
+)
 _PREPROCESSOR = ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json")
 _GROUPS = ((GENERATION,), _TOKENIZER, _PREPROCESSOR)  # The files of a group must come from one source.
 BESIDE_CONFIG = tuple(name for group in _GROUPS for name in group)
 
 
 def stored_files(restored: Restored) -> dict[str, str]:
+    """Return the settings files that the first worker has stored with the run, by name."""
     if "files" not in restored.description:
         return {}
     return unpack(restored.description["files"])
@@ -63,7 +77,7 @@ def write_settings(
             "no tokenizer is exported: its vocabulary was too large to store, and %s does not provide it here. Name "
             "a folder with that tokenizer with --config, or save the tokenizer into the export",
             restored.description.get("processor") or "the base model",
-        )  # fmt: skip
+        )
 
 
 def _copy(names: Iterable[str], source: Path, out: Path) -> None:
@@ -102,6 +116,7 @@ def _complete_tokenizer(out: Path, restored: Restored, files: Mapping[str, str],
 
 
 def _take_vocabulary(out: Path, folder: Path, stored: Mapping[str, Any], files: Mapping[str, str]) -> None:
+    """Write the stored tokenizer, and complete what it omits from the tokenizer in `folder`."""
     if not stored:
         _copy((name for name in _VOCABULARY if name not in files), folder, out)
         return

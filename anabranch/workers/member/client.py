@@ -16,18 +16,18 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from anabranch._util import compat
-from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import leaf, run_async
 from anabranch._util.system.memory import resident_bytes
+from anabranch._version import VERSION
 from anabranch.errors import CommandRefused, LayoutMismatch, MalformedMessage, MemberRefused, ServerError
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.releases import check_leader
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.server_errors import is_unanswered, out_of_reach
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
-from anabranch.queue.protocol.records import RunRecord, no_such_run, read_view
+from anabranch.queue.protocol.records import RunRecord, no_such_run, other_release, read_view
 from anabranch.serving.readings import Source
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.heartbeat import Heartbeats, Vitals
@@ -138,11 +138,23 @@ class Client:
 
     @property
     def tokens(self) -> int:
+        """The last known number of globally merged tokens."""
         return self._lasting.tokens
 
     @property
     def job(self) -> messages.JobStatus | None:
+        """The last announcement of the run's job."""
         return self._lasting.job
+
+    @property
+    def deal(self) -> messages.Deal | None:
+        """The last order for the run's job, if that is in lockstep."""
+        return self._lasting.deal
+
+    @property
+    def summed(self) -> tuple[messages.Summed, ...]:
+        """The fragments of that deal's sum that are ready."""
+        return self._lasting.summed
 
     @property
     def paused(self) -> bool:
@@ -165,7 +177,12 @@ class Client:
 
     @property
     def bytes_sent(self) -> int:
+        """The size of the contributions' payloads that this member has sent."""
         return self._lasting.bytes_sent
+
+    def count_sent(self, size: int) -> None:
+        """Add a gradient's payload to `bytes_sent`."""
+        self._lasting.count_sent(size)
 
     def figures(self) -> dict[str, float | None]:
         """Return the current metrics, named as in `metrics.py`. Thread-safe."""
@@ -193,22 +210,31 @@ class Client:
         connection.close_with(stack)
         await self._await_server()
         await check_server(connection.redis, connection.url, patient=True)
-        while (record := await connection.read_run()) is None:
-            if not self.waiting.what or self.waiting.due:  # list other runs only when the line will be logged
-                other_runs = await connection.persist(
-                    partial(no_such_run, connection.redis, connection.keys.run), "look for runs"
-                )
-                self.waiting.on(f"{other_runs}. Start it with `anabranch up` or `orchestrator`, or check ?run=")
+        while (record := await connection.read_run()) is None or not record.is_of_this_release:
+            await self._explain_wait(record)
             await asyncio.sleep(REPEAT_S)
         self.waiting.over()
         return record
+
+    async def _explain_wait(self, record: RunRecord | None) -> None:
+        """Say why no synchronizer of this release leads the run. Raises `SchemaMismatch` if another release does."""
+        connection = self.connection
+        if record is not None:
+            check = partial(check_leader, connection.redis, connection.keys, record)
+            await connection.persist(check, "read the run", bounded=False)
+            self.waiting.on(f"a synchronizer of anabranch {VERSION}; the run's last one had {record.release}")
+        elif not self.waiting.what or self.waiting.due:  # list other runs only when the line will be logged
+            other_runs = await connection.persist(
+                partial(no_such_run, connection.redis, connection.keys.run), "look for runs"
+            )
+            self.waiting.on(f"{other_runs}. Start it with `anabranch up` or `synchronizer`, or check ?run=")
 
     async def _await_server(self) -> None:
         """Wait until the server answers. `check_server` reports the errors that waiting cannot fix."""
         until = time.monotonic() + self._server_wait_s
         while time.monotonic() < until:
             try:
-                async with compat.timeout(REPLY_S):
+                async with asyncio.timeout(REPLY_S):
                     await self.connection.redis.ping()
                 return
             except (CommandRefused, *STALL) as error:
@@ -221,7 +247,7 @@ class Client:
         """Register and participate until the run stops or `leave` is called. Raises `MemberRefused`."""
         self._sizes = [fragment.size for fragment in layout.fragments]
         try:
-            async with compat.TaskGroup() as tasks:
+            async with asyncio.TaskGroup() as tasks:
                 heartbeats = tasks.create_task(
                     self._send_heartbeats(record.spec.workers.heartbeat_s), name="client: heart"
                 )
@@ -271,7 +297,7 @@ class Client:
 
     async def _run_incarnation(self, record: RunRecord, store: ParameterStore, layout: Layout) -> bool:
         """Run one incarnation from registration to its end. Returns False once the run has stopped."""
-        # Settings may have changed since `record` was read, and a new leader may use another schema.
+        # Settings may have changed since `record` was read.
         record = await self._same_run(record)
         admission = await self._register(record, layout)
         if isinstance(admission, messages.Stop):
@@ -279,7 +305,7 @@ class Client:
             return False
         await self._same_run(record)
         try:
-            async with compat.TaskGroup() as tasks:
+            async with asyncio.TaskGroup() as tasks:
                 incarnation = self._new_incarnation(admission, store, layout, tasks)
                 self.current = incarnation
                 await incarnation.follow()
@@ -337,6 +363,8 @@ class Client:
         except MalformedMessage as error:
             log.warning("%s: using the previously read record", error)
             return record
+        if not current.is_of_this_release:
+            raise other_release(current.release)
         if current.job != record.job:
             raise MemberRefused(
                 f"job {record.job} ended while {self.connection.name!r} was out of reach, and the host has begun job "
@@ -362,7 +390,7 @@ class Client:
         await incarnation.finish(within_s - farewell_s(within_s))
         message = incarnation.farewell(reason)
         try:
-            async with compat.timeout(farewell_s(within_s)):
+            async with asyncio.timeout(farewell_s(within_s)):
                 await self._heartbeats.report()
                 await incarnation.post(message)
         except (ServerError, *STALL) as error:
@@ -408,4 +436,4 @@ class Client:
             uploading=incarnation.outbox.is_uploading,
             downloading=incarnation.is_downloading,
         )
-        return self.connection.encode(message, incarnation.record.schema)
+        return self.connection.encode(message)

@@ -7,11 +7,10 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, Self
 
 from redis.asyncio import Redis
 
-from anabranch._util.compat import Self
 from anabranch.queue.client.connection import at_once, connect
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
 from anabranch.queue.client.streams import StreamEntry, StreamReader, last_id
@@ -23,8 +22,6 @@ from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import RunRecord, read_run
 
 log = logging.getLogger("anabranch.worker")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
@@ -75,7 +72,7 @@ class RunConnection:
         redis = self._second[address]
         return Payloads(self.blobs, (redis, RedisBlobs(redis, self.keys)), self.outages)
 
-    async def persist(
+    async def persist[T](
         self,
         action: Callable[[], Awaitable[T]],
         what: str,
@@ -90,19 +87,19 @@ class RunConnection:
             action, what, log, timeout_s=timeout_s, on_state=on_state, outages=self.outages, longest_s=longest_s
         )
 
-    async def post(self, message: messages.Message, schema: int) -> None:
+    async def post(self, message: messages.Message) -> None:
         inbox = self.keys.contributions(self.name)
-        data = self.encode(message, schema)
+        data = self.encode(message)
         await self.persist(lambda: self.redis.xadd(inbox, {"m": data}), f"send a {message.type}")
 
-    async def post_all(self, batch: Sequence[messages.Message], schema: int) -> None:
+    async def post_all(self, batch: Sequence[messages.Message]) -> None:
         """Like `post`, in one round trip. A retry repeats all of the messages."""
         inbox = self.keys.contributions(self.name)
-        commands = [("XADD", inbox, "*", "m", self.encode(message, schema)) for message in batch]
+        commands = [("XADD", inbox, "*", "m", self.encode(message)) for message in batch]
         await self.persist(lambda: at_once(self.redis, commands), f"send a {batch[0].type}")
 
-    def encode(self, message: messages.Message, schema: int) -> bytes:
-        return messages.encode(message, self.keys.run, schema)
+    def encode(self, message: messages.Message) -> bytes:
+        return messages.encode(message, self.keys.run)
 
     async def read(self, broadcast: StreamReader, block_ms: int) -> list[StreamEntry]:
         """Read once. `Broadcast` handles retries."""
@@ -117,6 +114,7 @@ class RunConnection:
         return await self.persist(lambda: self.redis.get(self.keys.epoch), "read the run")
 
     async def is_led(self) -> bool:
+        """Whether a synchronizer holds the lease."""
         return bool(await self.persist(lambda: self.redis.exists(self.keys.lease), "read the run"))
 
     async def read_run(self) -> RunRecord | None:

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from anabranch._util import compat
 from anabranch.errors import ServerError
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.protocol.messages import Capacity, Load, Progress
@@ -65,7 +64,8 @@ class Vitals:
         """Build a heartbeat with the process's additional `figures`. Runs in the I/O thread."""
         losses = {"loss": finite(self.loss), "heldout_loss": finite(self.heldout_loss)}
         diverged = any(known is None and getattr(self, name) is not None for name, known in losses.items())
-        fields = vars(self) | losses | {"diverged": diverged, "learning_rate": finite(self.learning_rate)}
+        fields: dict[str, Any] = vars(self) | losses
+        fields |= {"diverged": diverged, "learning_rate": finite(self.learning_rate)}
         del fields["yielded_s"], fields["waiting_for_data"]  # used only in the local log
         return Progress(
             incarnation=incarnation, timeline=learner.timeline, **fields, **learner.ledger.report(), **figures
@@ -107,7 +107,7 @@ class Heartbeats:
     async def connect(self) -> None:
         """Open the connection before joining. From afar, its handshakes would make the first heartbeat too late."""
         with suppress(ServerError, *STALL):  # The first heartbeat tries again, and reports what is wrong.
-            async with compat.timeout(REPLY_S):
+            async with asyncio.timeout(REPLY_S):
                 await self._connection.pulse.ping()
 
     async def beat(self, heartbeat_s: float) -> None:
@@ -121,11 +121,12 @@ class Heartbeats:
             await self._connection.persist(lambda: self.report(), "send a heartbeat", longest_s=heartbeat_s)
             await asyncio.sleep(max(0.0, least_s - (time.monotonic() - started)))
             with suppress(TimeoutError):
-                async with compat.timeout(max(0.0, heartbeat_s * HEARTBEAT_SHARE - least_s)):
+                async with asyncio.timeout(max(0.0, heartbeat_s * HEARTBEAT_SHARE - least_s)):
                     await self.due.wait()
             self.due.clear()
 
     async def report(self) -> None:
+        """Send one heartbeat now, unless the member has not joined or was removed."""
         data = self._message()
         if data is None:
             return

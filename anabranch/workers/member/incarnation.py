@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import Coroutine
 from contextlib import suppress
 from enum import Enum, auto
-from functools import partial
 from typing import Any
 
-from anabranch._util import compat
 from anabranch._util.values import brief
-from anabranch.errors import MessageError
+from anabranch.errors import MalformedMessage, MessageError
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol import messages
-from anabranch.queue.protocol.records import FragmentRecord, RunView
+from anabranch.queue.protocol.records import FragmentRecord, RunView, other_release
 from anabranch.spec import JOB
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.lasting_state import IncarnationEnded, LastingState
@@ -69,7 +66,7 @@ class Incarnation:
         admission: AcceptedRegistration,
         store: ParameterStore,
         layout: Layout,
-        tasks: compat.TaskGroup,
+        tasks: asyncio.TaskGroup,
     ) -> None:
         self.number = admission.number
         self.nonce = admission.nonce
@@ -90,7 +87,6 @@ class Incarnation:
         self.ledger = Ledger(len(layout.fragments))
         adoption = adoption_of(spec.workers)
         self.learner = Learner(store, adoption, self.ledger, spec.workers.codec, fragments=layout.fragments)
-        self.learner.pushes_buffers = not re.match(r"0\.[0-7]\.", self.record.release)
         self.transfers = Transfers([fragment.size for fragment in layout.fragments])
         self.outbox = Outbox(
             connection,
@@ -128,12 +124,13 @@ class Incarnation:
         )
 
         self._sending = tasks.create_task(self.outbox.run(), name="client: send")
-        self._results = Results(partial(connection.post_all, schema=self.record.schema), tasks)
+        self._results = Results(connection.post_all, tasks)
         self._background: list[asyncio.Task[None]] = []  # tasks that leaving does not wait for
         lasting.range_requests.begin(self.ledger)
 
     @property
     def has_model(self) -> bool:
+        """Whether the run has its initial model."""
         return self._initialization.has_model
 
     @property
@@ -149,11 +146,11 @@ class Incarnation:
         return job.gains[job.incarnations.index(self.number)] > 0
 
     async def post(self, message: messages.Message) -> None:
-        await self._connection.post(message, self.record.schema)
+        await self._connection.post(message)
 
     def send_result(self, result: messages.Message) -> None:
         """Queue a message that must reach the run in its order, and before this member leaves."""
-        has_ended = self._sending.done() or compat.is_cancelling(self._sending)
+        has_ended = self._sending.done() or self._sending.cancelling() > 0
         if not has_ended:
             self._results.submit(result)
 
@@ -216,12 +213,19 @@ class Incarnation:
                 record = FragmentRecord(message.version, message.claim, message.timeline, message.difference)
                 self._fetcher.want(message.fragment, record)
                 self.has_rested |= self.is_deferred and not self._trains_a_script
+            case messages.Deal():
+                lasting.deal = message
+                lasting.summed = ()
+                lasting.on_change()
+            case messages.Summed():
+                lasting.summed += (message,)
+                lasting.on_change()
             case messages.Verdicts():
                 self._settle(message.verdicts)
             case messages.Recall() if self.number in message.incarnations:
                 self._fetcher.defer(False)
             case messages.Resend() if message.incarnation == self.number:
-                await self.outbox.send_again(message.fragment, message.base, message.parcel)
+                await self.outbox.send_again(message.fragment, message.base, message.push_number)
             case messages.Leave() if message.incarnation == self.number:
                 lasting.dismiss(message.reason)
             case messages.Leases() if message.incarnation == self.number:
@@ -229,6 +233,8 @@ class Incarnation:
             case messages.Evaluate() if message.incarnation == self.number:
                 self.evaluation = message
                 lasting.on_change()
+            case messages.JobStatus() if lasting.job and lasting.job.recipe.lockstep and not message.recipe.lockstep:
+                await self._catch_up()  # No message has announced the versions of the snapshots.
             case messages.JobStatus() if self.has_model or self._initialization.shares_head_start(message):
                 lasting.job = message
             case messages.Facts() if self.has_model or self._initialization.is_in_job:
@@ -294,10 +300,13 @@ class Incarnation:
         """Skip to the end of the broadcast, and read `state`, which covers all earlier entries."""
         await self._broadcast.to_end()
         await self._catch_up()
-        with suppress(MessageError):  # A changed setting may be among the missed entries.
+        with suppress(MalformedMessage):  # A changed setting, or a new leader's refusal, may have been missed.
             record = await self._connection.read_run()
-            if record is not None:
-                self.settings = record.spec
+            if record is None:
+                return
+            if not record.is_of_this_release:
+                raise other_release(record.release)
+            self.settings = record.spec
 
     async def _catch_up(self) -> None:
         """Take outcomes, versions and calls from `state`, or end the incarnation if the run has lost its work."""
@@ -324,6 +333,8 @@ class Incarnation:
         is_same_timeline = self._timeline == head.timeline
         was_restored = self._timeline != "" and not is_same_timeline
 
+        # A new timeline may have fewer. The training thread must know them once it sees that lockstep has ended.
+        self._fetcher.announced.update(enumerate(record.version for record in view.fragments))
         # Await nothing until the outcomes are settled: a heartbeat would report the new timeline with old counts.
         lasting.update_from(head)
         if not view.fragments:
@@ -346,7 +357,6 @@ class Incarnation:
         for fragment, record in enumerate(view.fragments):
             held = self.ledger.version(fragment)
             went_back = is_same_timeline and record.version < held  # The leader has yet to notice lost writes.
-            self._fetcher.announced[fragment] = record.version  # A new timeline may have fewer.
             if not went_back and not self.learner.holds(fragment, record.version, record.theta.digest):
                 self._fetcher.want(fragment, record)
         await self.outbox.send_all_again()

@@ -35,6 +35,8 @@ class LastingState:
     range_requests: RangeRequests = field(default_factory=RangeRequests)
     tokens: int = 0  # global tokens applied
     job: messages.JobStatus | None = None  # the last announcement
+    deal: messages.Deal | None = None  # the last one of a job in lockstep
+    summed: tuple[messages.Summed, ...] = ()  # the fragments that were announced since then
     facts: dict[str, bytes] = field(default_factory=dict)  # of the job, as far as they were heard
     fact_pages: dict[int, int] = field(default_factory=dict)  # by page that was heard: how many pages there were
     paused: bool = False
@@ -62,8 +64,10 @@ class LastingState:
         self.bytes_sent += size
 
     def update_from(self, head: messages.Head) -> None:
+        """Take the run's status from its stored state."""
         self.tokens = head.tokens
         self.paused = head.paused
         self.job = head.job
+        self.deal = head.deal
         if head.stopped:
             self.stop("the run has stopped")

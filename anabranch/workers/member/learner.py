@@ -62,7 +62,7 @@ class Learner:
     `call` answers from one at once, in the I/O thread.
 
     A worker in push mode (`distant`) has a link slower than the rounds and is not called. Whenever its link is idle,
-    it pushes one fragment's new work (a `parcel` on the wire).
+    it pushes one fragment's new work.
     """
 
     def __init__(
@@ -98,7 +98,6 @@ class Learner:
         self.upload_s = 0.0  # upload time of a pushed update; 0 if unknown
         self.distant = False  # push mode, as set by the latest call
         self.is_awaited = False  # whether a round waits for the end of its step
-        self.pushes_buffers = True  # False if the synchronizer would add up pushed buffers, as before 0.8.0
         self._downloading: int | None = None  # fragment being downloaded
         self._forecast = CallForecast(clock)
         self._loss: float | None = None
@@ -210,8 +209,8 @@ class Learner:
 
     def _lacks_outcome(self, fragment: int, verdicts: Sequence[messages.Verdict], *, pushed: bool) -> bool:
         """Whether the run has forgotten an outcome that this worker knows, or has decided it differently."""
-        relevant = [v for v in verdicts if v.fragment == fragment and bool(v.parcel) == pushed]
-        known = {(v.parcel or v.base, v.applied, v.tokens) for v in relevant}
+        relevant = [v for v in verdicts if v.fragment == fragment and bool(v.push_number) == pushed]
+        known = {(v.push_number or v.base, v.applied, v.tokens) for v in relevant}
         oldest = min((number for number, *_ in known), default=0)  # Numbers only rise, and the newest are kept.
         ours = self.ledger.known_outcomes(fragment, pushed=pushed)
         return any(outcome not in known and outcome[0] >= oldest for outcome in ours)
@@ -286,6 +285,7 @@ class Learner:
         return max(due, key=lambda f: (f in arrived, f == self._downloading, unsent[f], -f))
 
     def _push(self, fragment: int) -> Outgoing:
+        """Build a pushed update from the fragment's unsent work."""
         buffer_elements = self._buffers_in_pushes(fragment)
         if buffer_elements:
             self.store.pushing(fragment)
@@ -313,15 +313,15 @@ class Learner:
 
     def _buffers_in_pushes(self, fragment: int) -> int:
         """Count the trailing elements whose whole Δ is in every pushed update, and not only its new part."""
-        if not self.pushes_buffers:
-            return 0
         return self._shape(fragment).buffer_size
 
     def _pushed(self, fragment: int) -> list[EncodedDelta]:
+        """List the pushed updates whose work is still in the parameters."""
         with self._lock:
             return list(self._pushes.get(fragment, ()))
 
     def _adopt(self, version: NewVersion) -> list[int]:
+        """Apply a version, and return the changed fragments."""
         if self.holds(version.fragment, version.version, version.digest):
             return []  # read again after a gap: base and work stay
         held = self.ledger.version(version.fragment)

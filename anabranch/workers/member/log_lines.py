@@ -26,6 +26,7 @@ class Waiting:
 
     @property
     def due(self) -> bool:
+        """Whether `on` would log the current wait now."""
         now = time.monotonic()
         return now - self._since >= REPORT_AFTER_S and (
             self._logged_at < self._since or now - self._logged_at >= AGAIN_S
@@ -47,6 +48,7 @@ class Waiting:
 
     @property
     def waited_s(self) -> float:
+        """How long the present wait has lasted."""
         return time.monotonic() - self._since
 
 
@@ -124,6 +126,7 @@ class MemberLog:
     def summary(
         self, ledger: Ledger | None, sizes: Sequence[int], bytes_sent: int, why: str, level: int = logging.INFO
     ) -> None:
+        """Log the final summary, at most once."""
         if self._summed:
             return
         self._summed = True

@@ -14,13 +14,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 from anabranch._version import VERSION
-from anabranch.errors import LayoutMismatch, MalformedMessage, MemberRefused, UsageError
+from anabranch.errors import LayoutMismatch, MemberRefused, MessageError, UsageError
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import RELAY_ADDRESS, RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import SYNCHRONIZER
 from anabranch.queue.protocol.records import RunRecord
-from anabranch.queue.protocol.refusals import is_run_full
 from anabranch.spec import ID_PATTERN
 from anabranch.workers.member.broadcast import Broadcast
 from anabranch.workers.member.connection import RunConnection
@@ -156,7 +155,7 @@ class Registration:
             if time.monotonic() >= ask_at:
                 # Without a leader, the first request stays queued, so repeats would only pile up.
                 if ask_at == 0.0 or await self._connection.is_led():
-                    await self._connection.post(self._request, self._record.schema)
+                    await self._connection.post(self._request)
                 ask_at = time.monotonic() + self._ask_every * self._heartbeat_s * random.uniform(*JITTER)
             if self._refused_at is None:
                 self._waiting.on(f"admission to run {self._connection.keys.run}; its synchronizer may be down")
@@ -195,13 +194,13 @@ class Registration:
         return [message for _, message in entries]
 
     def _outlook(self, message: messages.Refused) -> str:
-        if is_run_full(message):
+        if message.is_full:
             return "Joining when a member leaves"
         return f"Retrying for {REFUSED_HEARTBEATS * self._heartbeat_s:.0f} s"
 
     def _is_final(self, message: messages.Refused, term: object) -> bool:
         now = time.monotonic()
-        if is_run_full(message):
+        if message.is_full:
             self._refused_at = now
             self._refused_s = 0.0
             self._ask_every = FULL_HEARTBEATS
@@ -219,7 +218,7 @@ class Registration:
 async def refusal(connection: RunConnection, layout: Layout, message: messages.Refused) -> MemberRefused:
     """The synchronizer's refusal as an error. If the models differ, it names the first tensor that does."""
     record = None
-    with suppress(MalformedMessage):  # the reason is known without it
+    with suppress(MessageError):  # the reason is known without it
         record = await connection.read_run()
     if record is not None and record.layout is not None:
         difference = layout.first_difference(record.layout)

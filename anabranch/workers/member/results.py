@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from anabranch._util import compat
 from anabranch.queue.protocol.messages import Message
 
 MAX_AT_ONCE = 32  # Messages share a round trip, so that a distant worker keeps up with a script's short steps.
@@ -18,7 +17,7 @@ MAX_AT_ONCE = 32  # Messages share a round trip, so that a distant worker keeps 
 class Results:
     """A queue that sends a worker's reports and proposals to the run in order. `flush` waits until all are sent."""
 
-    def __init__(self, post_all: Callable[[Sequence[Message]], Awaitable[None]], tasks: compat.TaskGroup) -> None:
+    def __init__(self, post_all: Callable[[Sequence[Message]], Awaitable[None]], tasks: asyncio.TaskGroup) -> None:
         self._post_all = post_all
         self._tasks = tasks
         self._waiting: list[Message] = []

@@ -14,7 +14,6 @@ from typing import Any
 
 import numpy as np
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch._util.shuffle import Indices
 from anabranch.errors import SpecError
@@ -174,6 +173,7 @@ class SyntheticWorker:
         reason: Callable[[], str | None] = lambda: None,
         on_joined: Callable[[], None] = lambda: None,
     ) -> None:
+        """Train until the run stops or `ending()` is true, then leave within `drain_s()`."""
         async with AsyncExitStack() as stack:
             record = await self.client.open(stack)
             layout = record.layout or SyntheticOptions.parse(record.spec.task.options).layout(record.spec)
@@ -243,7 +243,7 @@ class SyntheticWorker:
             if incarnation.learner.boundary(self.client.vitals.loss, incarnation.outbox.submit):
                 self.client.progressed()
             with suppress(TimeoutError):
-                async with compat.timeout(IDLE_S if adopted else UNREADY_S):
+                async with asyncio.timeout(IDLE_S if adopted else UNREADY_S):
                     await self._changed.wait()
 
     def _take_data(self) -> bool:

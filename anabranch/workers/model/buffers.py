@@ -59,6 +59,10 @@ class FragmentBuffers:
         self.pushed = False  # whether updates on this base were pushed, each with the buffers' whole Δ
 
     @property
+    def buffers(self) -> list[Buffer]:
+        return [buffer for buffer, _ in self._parts]
+
+    @property
     def tensors(self) -> list[torch.Tensor]:
         return [there for buffer, _ in self._parts if (there := buffer.value) is not None]
 
@@ -112,6 +116,7 @@ class FragmentBuffers:
                 there.copy_(piece if there.ndim == 1 else piece.view(there.shape))
 
     def _with_counters(self, values: torch.Tensor, counted: torch.Tensor) -> torch.Tensor:
+        """Return a copy of `values` in which the counters are those of `counted`."""
         pieces = list(values.split_with_sizes(self._sizes))
         others = counted.split_with_sizes(self._sizes)
         for at in self._counters:

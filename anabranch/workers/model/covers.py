@@ -80,6 +80,7 @@ class Cover:
         self._find_shared_groups()
 
     def _find_shared_groups(self) -> None:
+        """Find the int4 groups that also hold other ranks' elements, and this rank's places in them."""
         spans = self.spans.values()
         gaps = zip([0, *(span.stop for span in spans)], [*(span.start for span in spans), self.size], strict=True)
         foreign = np.array([position for gap in gaps for position in range(*gap)], np.int64)

@@ -120,6 +120,7 @@ class Dataflow(TorchFunctionMode):
         return result
 
     def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
+        """Record how the torch operation `name` passes the origins of its arguments on."""
         for tensor in tensors_among(args):
             if isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad:
                 self._set(tensor, _CONSTANT)  # Its views are weights too, whatever an optimizer has written.
@@ -200,6 +201,7 @@ class Dataflow(TorchFunctionMode):
 
 
 def tensors_among(values: Iterable[Any]) -> Iterator[torch.Tensor]:
+    """Yield the tensors among these values, including those in nested lists and tuples."""
     for value in values:
         if isinstance(value, torch.Tensor):
             yield value

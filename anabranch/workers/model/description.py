@@ -40,6 +40,7 @@ _DISPENSABLE = ("buffers", "frozen", "files", "vocabulary", "extra")  # dropped 
 
 
 def described(model: torch.nn.Module) -> dict[str, Any]:
+    """Describe the architecture of any model, for exports and merges."""
     inner = unwrapped(model)
     tables = {id(m.weight) for m in inner.modules() if isinstance(m, torch.nn.Embedding | torch.nn.EmbeddingBag)}
     extra = model.extra if isinstance(model, Selection) else {}
@@ -75,6 +76,7 @@ def full_description(
 
 
 def _settings(model: torch.nn.Module, processor: Any) -> dict[str, Any]:
+    """Describe the model's settings files and vocabulary, as far as they can be saved."""
     try:
         backbone = _backbone(_transformer_in(model)[1])
         files = saved_files.saved_files(model, backbone if hasattr(backbone, "config") else None, processor)
@@ -87,8 +89,9 @@ def _settings(model: torch.nn.Module, processor: Any) -> dict[str, Any]:
     except Exception as error:  # Third-party code saves these files, and training does not need them.
         log.warning(
             "the tokenizer and generation settings cannot be stored (%s: %s): exports will have the base model's",
-            type(error).__name__, error,
-        )  # fmt: skip
+            type(error).__name__,
+            error,
+        )
         return {}
 
 

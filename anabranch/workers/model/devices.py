@@ -20,6 +20,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def accelerators(tensors: Iterable[torch.Tensor]) -> set[torch.device]:
+    """Return the devices of these tensors, except the CPU."""
     return {tensor.device for tensor in tensors if not tensor.is_cpu}
 
 
@@ -39,7 +40,7 @@ def memory_of(device: torch.device) -> Memory | None:
         fraction = getattr(module, "get_per_process_memory_fraction", lambda _: 1.0)(device.index)
         usable = min(free + module.memory_reserved(device), int(fraction * total))
         return Memory(usable, module.memory_allocated(device), module.max_memory_allocated(device))
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None
 
 

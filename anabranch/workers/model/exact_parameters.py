@@ -13,7 +13,6 @@ import torch
 
 from anabranch.workers.model.tensors import is_sharded, joined, trainable
 
-SCHEMA = 13  # the first message schema whose layouts have exact tensors
 SMALL_MODEL = 1 << 16  # A model with at most so many trained elements is exact as a whole.
 MAX_EXACT_SHARE = 0.01  # In a larger one, the vectors may have as many elements, or this share of all.
 

@@ -49,6 +49,7 @@ def _weight_of_layer(module: nn.Module) -> nn.Parameter | None:
 
 
 def _heads(model: nn.Module) -> Iterator[nn.Module]:
+    """Yield the model's output layers, which are known by their usual names or by `get_output_embeddings`."""
     for path, module in model.named_modules():
         if path.rpartition(".")[2] in HEADS:
             yield module

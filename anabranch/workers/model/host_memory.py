@@ -19,7 +19,7 @@ def available_bytes(root: Path = Path("/")) -> int:
     """A container or a Slurm job may have far less than its machine."""
     try:
         machine = 1024 * _field(root / "proc/meminfo", "MemAvailable:")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return memory.installed_bytes() // 2
     return min([machine, *_left_in_groups(root)])
 
@@ -40,7 +40,7 @@ def _left_in_groups(root: Path) -> Iterator[int]:
             try:
                 used = sum(_field(folder / "memory.stat", name) for name in used_fields)
                 yield int((folder / limit_file).read_text()) - used
-            except (OSError, ValueError):  # The group has no limit, or a container hides it.
+            except OSError, ValueError:  # The group has no limit, or a container hides it.
                 continue
 
 

@@ -44,11 +44,21 @@ class Int4:
         scales, codes = (part.to(device) for part in self._groups(span))
         if codes.is_cpu:
             values = codes.new_empty((len(codes), SHARING), dtype=torch.float32)
-            kernels_for(self._weights).decode(scales.numpy().view("<u2"), codes.numpy(), values.numpy())
+            self._decode_on_cpu(scales, codes, values)
         else:
             values = torch.stack([codes & 15, codes >> 4], dim=2).view(len(codes), SHARING).float()
             values.sub_(8).mul_(_widened(scales))
         return values.view(-1)[: span.stop - span.start]
+
+    def read_into(self, span: slice, target: torch.Tensor) -> None:
+        """Decode into a contiguous vector. On the CPU, whole groups of float32 need no copy."""
+        if self.raw.is_cpu and target.is_cpu and target.dtype == torch.float32 and not len(target) % SHARING:
+            self._decode_on_cpu(*self._groups(span), target.detach().view(-1, SHARING))
+        else:
+            target.copy_(self.read(span))
+
+    def _decode_on_cpu(self, scales: torch.Tensor, codes: torch.Tensor, values: torch.Tensor) -> None:
+        kernels_for(self._weights).decode(scales.numpy().view("<u2"), codes.numpy(), values.numpy())
 
     def advance(self, span: slice, old: torch.Tensor) -> torch.Tensor:
         """Add this difference to a base. In bfloat16, ties round away from zero, unlike in torch's own cast."""

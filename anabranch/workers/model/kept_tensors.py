@@ -50,6 +50,7 @@ def _is_metric(module: torch.nn.Module) -> bool:
 
 
 def kept_tensors(model: torch.nn.Module, trainer: object = None) -> Kept:
+    """Return the tensors that the model's modules and its trainer hold in attributes, containers and objects."""
     roots = {f"{path}.{name}".lstrip("."): value for path, _, name, value in module_attributes(model)}
     roots |= {f"trainer.{name}": value for name, value in getattr(trainer, "__dict__", {}).items()}
     entered = set()  # Most layers of a model may share one configuration.

@@ -137,6 +137,7 @@ class LoadedWeights:
         return bool((now - mark).norm() < limit)
 
     def _is_a_load(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
+        """Whether most sampled values have changed, and by far more than an optimizer step changes them."""
         if self._step is None:
             step = torch.zeros_like(now)
         else:
@@ -171,6 +172,7 @@ class LoadedWeights:
 
 
 def _spread(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a view of a few values from across a tensor."""
     if type(tensor) is torch.nn.Parameter and tensor.is_contiguous():
         size = tensor.numel()
         stride = size // _VALUES | 1

@@ -133,6 +133,7 @@ def has_hooks(optimizer: object) -> bool:
 
 
 def optimizers_of(argument: Optimizers) -> list[torch.optim.Optimizer]:
+    """List the optimizers of an argument that may be one, several or none."""
     if isinstance(argument, Sequence):
         return list(argument)
     if argument is None:
@@ -142,6 +143,8 @@ def optimizers_of(argument: Optimizers) -> list[torch.optim.Optimizer]:
 
 @dataclass(frozen=True)
 class _CombinedOptimizers:
+    """Presents the parameter groups of several optimizers as those of one."""
+
     optimizers: Sequence[torch.optim.Optimizer]
 
     @property
@@ -195,9 +198,11 @@ def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Opt
         log.warning(
             "%s could not be probed (%s: %s): if it keeps a second copy of the parameters (masters, averages), it "
             "may undo global updates; %s",
-            kind.__qualname__, type(error).__name__, error,
+            kind.__qualname__,
+            type(error).__name__,
+            error,
             "torch's own optimizers keep none" if launched() else "update that copy with join(on_adopt=…)",
-        )  # fmt: skip
+        )
         return OptimizerCopies(optimizer, fixed=masters)
     if left is not None:
         if launched():

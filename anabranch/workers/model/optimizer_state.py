@@ -21,6 +21,7 @@ from safetensors.torch import load, save
 from anabranch.errors import StateUnusable
 from anabranch.workers.member.versions.warm_start import Parts, StateFragment, StateStore, WarmStart
 from anabranch.workers.model.optimizer_copies import Optimizers, in_training, inner, optimizers_of
+from anabranch.workers.model.state_dtypes import loading_dtypes
 from anabranch.workers.model.tensors import is_sharded, local, share_in, trainable
 
 log = logging.getLogger("anabranch.worker")
@@ -236,6 +237,7 @@ def reset_non_finite(
 def _reset_non_finite(
     optimizer: torch.optim.Optimizer, copies: frozenset[str], agree: Callable[[list[bool]], list[bool]]
 ) -> int:
+    """Reset each parameter's state that is not finite on some rank. `agree` combines the ranks' flags."""
     parameters = [(group, parameter) for group in optimizer.param_groups for parameter in group["params"]]
     kept = [optimizer.state.get(parameter, {}) for _, parameter in parameters]
     finite = agree([all(_is_finite(value) for key, value in of.items() if key not in copies) for of in kept])
@@ -309,6 +311,7 @@ def _whole(value: torch.Tensor) -> StateShard:
 
 
 def _checked(model: torch.nn.Module, optimizer: torch.optim.Optimizer, part: State) -> Moments:
+    """Validate a part of a peer's optimizer state against this optimizer. Raises `StateUnusable`."""
     about = json.loads(part[ABOUT].numpy().tobytes())
     ours = {"optimizer": _kind(optimizer)}
     if about != ours:
@@ -373,4 +376,5 @@ def _apply(optimizer: torch.optim.Optimizer, state: Moments) -> None:
         for parameter, number in zip(live["params"], saved["params"], strict=True):
             if parameter in state:
                 own["state"][number] = state[parameter]
-    optimizer.load_state_dict(own)
+    with loading_dtypes(preserve=False):
+        optimizer.load_state_dict(own)

@@ -165,6 +165,7 @@ class PackedStore(TorchStore, PackedParameters):
         return values
 
     def _changes(self, fragment: int, device: torch.device) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Yield each chunk of Δ in new memory."""
         cover = self._covers[fragment]
         if self._is_one_vector(fragment):
             values = self._joined_rounded(fragment)
@@ -256,6 +257,7 @@ class PackedStore(TorchStore, PackedParameters):
             self._adopt_buffers(fragment, attempt(partial(self._floats, [tail[cut:]])), merged, keep=keep)
 
     def _adopt_exact(self, fragment: int, raw: torch.Tensor, applied: list[torch.Tensor], *, keep: bool) -> None:
+        """Apply a version to the tensors that travel as float32. With `keep`, their local progress stays."""
         exact = self._exact[fragment]
 
         def compute() -> tuple[torch.Tensor, torch.Tensor]:

@@ -11,7 +11,6 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import torch
 
@@ -20,7 +19,6 @@ from anabranch.workers.model.tensors import local
 
 log = logging.getLogger("anabranch.worker")
 
-T = TypeVar("T")
 
 FIRST_STEPS = 3  # The optimizer's state exists only after the first step, so the peak comes later.
 REVIEW_S = 1.0
@@ -95,6 +93,7 @@ class BasePlacement:
             self._to_host(problem)
 
     def _shortage(self, device: torch.device, need: int) -> str:
+        """Return why the device cannot spare `need` bytes beside the training, or "" if it can."""
         memory = memory_of(device)
         if memory is None:
             return f"{device} does not report its free memory"
@@ -127,7 +126,7 @@ class BasePlacement:
         self._release()
         log.warning("%s, so Anabranch keeps its base weights in host memory, and synchronizes more slowly", why)
 
-    def attempt(self, work: Callable[[], T]) -> T:
+    def attempt[T](self, work: Callable[[], T]) -> T:
         """Repeat `work` with less of the device until it fits. It must change nothing before its last allocation."""
         while True:
             try:

@@ -25,7 +25,7 @@ def unequal(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> Iterator[tupl
             if list(ours[name][0]) != list(theirs[name][0]):
                 continue
             pairs = np.stack([np.frombuffer(base64.b64decode(side[name][1]), "<f4") for side in (ours, theirs)])
-        except (LookupError, TypeError, ValueError):  # Another member wrote them, or has sampled other tensors.
+        except LookupError, TypeError, ValueError:  # Another member wrote them, or has sampled other tensors.
             continue
         a, b = np.unique(pairs[:, np.isfinite(pairs).all(axis=0)].astype(np.float64), axis=1)
         if not np.allclose(a, b, rtol=_ROUNDING, atol=_SMALLEST):

@@ -94,14 +94,17 @@ def report(selection: Selection) -> None:
         log.warning(
             "%d parameters are in the optimizer but not in the model, and this run does not synchronize them (the "
             "first has shape %s): each worker keeps its own. A new run would synchronize them, unless it is sharded",
-            len(left), tuple(selection.outside[left[0]].shape),
-        )  # fmt: skip
+            len(left),
+            tuple(selection.outside[left[0]].shape),
+        )
     left = sorted(selection.declared - selection.extra.keys())
     if left:
         log.warning(
             "%d parameters that will be unfrozen (%s …) are not in this run, so each worker keeps its own: start a "
-            "new run whose first worker declares them too", len(left), left[0],
-        )  # fmt: skip
+            "new run whose first worker declares them too",
+            len(left),
+            left[0],
+        )
 
 
 def _match_root(selection: Selection, names: Iterable[str]) -> None:

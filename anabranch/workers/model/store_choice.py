@@ -26,6 +26,7 @@ _CHECKED = 20_001  # elements, with an incomplete last group
 
 
 def store_class(model: torch.nn.Module, layout: Layout, settings: WorkersSpec) -> type[TorchStore]:
+    """Return `PackedStore` if the settings and the model allow it, and else `TorchStore`."""
     is_default = (settings.adoption, settings.codec, settings.broadcast) == ("rebase", "int4", "int4")
     if is_default and can_pack(model, layout):
         return PackedStore
@@ -60,8 +61,11 @@ def can_pack(model: torch.nn.Module, layout: Layout) -> bool:
     except Exception as error:  # A backend may lack any operation.
         log.warning(
             "quantization on %s failed its check (%s: %s). This worker quantizes on the host instead, which is "
-            "slower and needs 2 more bytes per parameter", device, type(error).__name__, error,
-        )  # fmt: skip
+            "slower and needs 2 more bytes per parameter",
+            device,
+            type(error).__name__,
+            error,
+        )
         return False
     return True
 

@@ -14,14 +14,11 @@ from anabranch.merge.fragments import Layout
 from anabranch.merge.names import BaseCodec, Kind
 from anabranch.model import layout_for
 from anabranch.spec import MergeSpec, RunSpec, is_running
-from anabranch.workers.common.torch_versions import FSDP2_TORCH, has_torch, require_torch
 
 #: Name components added by torch.compile and by activation checkpointing or offloading, which may differ by worker.
 WRAPPERS = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
 MAX_FLAGS = 1 << 16  # A larger boolean buffer is taken for a constant mask, which would only cost traffic.
-
-_DTENSOR_MODULE = "torch.distributed.tensor" if has_torch((2, 5)) else "torch.distributed._tensor"
 
 
 def plain_name(name: str) -> str:
@@ -58,8 +55,6 @@ def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
     named = [(plain_name(name), p) for name, p in unwrapped(model).named_parameters() if p.requires_grad]
     fully_sharded = {id(p) for module in _fsdp_modules(model) for p in module.parameters()}
     for name, parameter in named:
-        if is_sharded(parameter):
-            require_torch("a sharded model (FSDP2)", FSDP2_TORCH)
         reason = _unfit(name, parameter)
         if reason is None and is_sharded(parameter) and not (id(parameter) in fully_sharded and _is_plain(parameter)):
             reason = (
@@ -109,7 +104,8 @@ def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
 
 
 def is_sharded(tensor: torch.Tensor) -> bool:
-    tensors = sys.modules.get(_DTENSOR_MODULE)  # slow to import, and already loaded if a DTensor exists
+    """Whether the tensor is a DTensor."""
+    tensors = sys.modules.get("torch.distributed.tensor")  # slow to import, and already loaded if a DTensor exists
     return tensors is not None and isinstance(tensor, tensors.DTensor)
 
 
@@ -152,10 +148,9 @@ def reshard(model: torch.nn.Module) -> None:
 
 
 def _fsdp_modules(model: torch.nn.Module) -> list[Any]:
+    """List the modules that `fully_shard` has wrapped."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is None or not torch.distributed.is_initialized():  # Trainers import it even for a single process.
-        return []
-    if not has_torch(FSDP2_TORCH):  # `trainable` refuses a sharded model.
         return []
     return [module for module in model.modules() if isinstance(module, fsdp.FSDPModule)]
 
@@ -167,6 +162,7 @@ def _is_plain(parameter: Any) -> bool:
 
 
 def shapes(model: torch.nn.Module) -> list[tuple[str, Sequence[int]]]:
+    """List the name and shape of each trainable parameter, for `layout_for`."""
     return [(name, tuple(p.shape)) for name, p in trainable(model)]
 
 
@@ -266,6 +262,7 @@ def _kind(buffer: torch.Tensor, *, is_copied: bool) -> Kind | None:
 
 
 def names_in(layout: Layout) -> list[list[str]]:
+    """List the tensor names of each fragment."""
     return [[tensor.name for tensor in fragment.tensors] for fragment in layout.fragments]
 
 
@@ -276,6 +273,7 @@ def layout_of(
     exact: Collection[str] = (),
     base: BaseCodec = "bf16",
 ) -> Layout:
+    """Compute the layout of the model's trainable parameters and these buffers. `exact` names the float32 tensors."""
     named = [*shapes(model), *((name, tuple(buffer.shape)) for name, buffer in buffers.items())]
     copied = {name for name, buffer in buffers.items() if buffer.is_copied}
     return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()}, exact, copied, base)

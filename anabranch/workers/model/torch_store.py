@@ -78,8 +78,10 @@ class TorchStore:
             log.log(
                 logging.DEBUG if launched() is not None or all("lora_" in n for n in rounded) else logging.WARNING,
                 "%d parameters are in half precision (%s …): they round global updates, and lose those smaller "
-                "than their spacing; use float32 parameters with autocast", len(rounded), rounded[0],
-            )  # fmt: skip
+                "than their spacing; use float32 parameters with autocast",
+                len(rounded),
+                rounded[0],
+            )
         self._adopter = adopter or Adopter()
         self._fragments = layout.fragments
         release = weakref.WeakMethod(self._release)  # A cycle would keep the base on the device after the session.
@@ -93,7 +95,6 @@ class TorchStore:
         self._bases: dict[str, torch.Tensor] = {}  # by parameter name, once adopted
         self._joinable = {f.index for f in whole.fragments if self.is_whole and _has_small_parameters(f)}
         self._joined_bases: dict[int, torch.Tensor] = {}  # of joinable fragments: the vectors behind `_bases`
-        self.carries_buffers = True  # False replays the traces of releases before 0.8.0
         self._uploading: list[torch.Tensor] = []  # sources of asynchronous copies, kept until the next wait
         self.assumes_finite = False  # set by the session for a boundary, if the store `can_adopt_unchecked`
         self.known_finite: set[int] = set()  # fragments checked by `wait`; its caller clears this before training
@@ -106,6 +107,10 @@ class TorchStore:
     @property
     def parameters(self) -> list[torch.nn.Parameter]:
         return [part[1] for parts in self._parts for part in parts]
+
+    @property
+    def buffers(self) -> list[Buffer]:
+        return [buffer for of_fragment in self._buffers for buffer in of_fragment.buffers]
 
     @property
     def tensors(self) -> list[torch.Tensor]:
@@ -379,7 +384,7 @@ class TorchStore:
         buffers = self._buffers[fragment]
         attempt = self.placement.attempt
         values = None
-        if keep and self.carries_buffers:
+        if keep:
             values = attempt(lambda: buffers.carry(self._placed(version), applied))
         attempt(lambda: buffers.adopt(self._placed(version), values))
 

@@ -106,6 +106,7 @@ class Watch:
         )
 
     def _staying(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield the unsynchronized buffers, except counters."""
         for name, _, there in persistent_buffers(self._model):
             if name not in self._synchronized and (there.is_floating_point() or there.is_complex()):
                 yield name, there

@@ -35,6 +35,7 @@ def seed_generator(generator: Any, seed: int) -> None:
 
 
 def state_of(generator: Any) -> Any:
+    """Return the state of a generator of NumPy, torch or `random`, for `set_state`."""
     if isinstance(generator, np.random.Generator):
         return generator.bit_generator.state
     if isinstance(generator, np.random.RandomState):
@@ -68,6 +69,7 @@ class PrivateGenerators:
 
     @contextmanager
     def used(self) -> Iterator[None]:
+        """Put these states in force during the block, and the script's own again afterwards."""
         self.swap()
         try:
             yield
@@ -75,6 +77,7 @@ class PrivateGenerators:
             self.swap()
 
     def swap(self) -> None:
+        """Exchange the states that are in force for the ones that this object holds."""
         # A further generator may be a global one too, so all states are read before any is written.
         states = self._globals
         further = self._further

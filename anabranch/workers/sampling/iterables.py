@@ -94,7 +94,7 @@ def _read_pass(batches: Iterator[Any], name: str) -> tuple[int, list[bytes] | No
         if kept is not None:
             try:
                 kept.append(pickle.dumps(batch))
-            except (pickle.PicklingError, AttributeError, TypeError):
+            except pickle.PicklingError, AttributeError, TypeError:
                 kept = None
                 continue
             kept_bytes += len(kept[-1])

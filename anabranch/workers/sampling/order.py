@@ -43,7 +43,7 @@ def is_stream(loader: DataLoader[Any]) -> bool:
         return True
     try:
         len(loader)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return True
     return False
 

@@ -56,6 +56,7 @@ class Pass:
 
     @property
     def examples(self) -> int:
+        """Estimate how many examples are kept."""
         return len(self._kept) * self._shape.kept // self._window
 
     def begin(self, *, to_the_end: bool) -> None:
@@ -187,6 +188,7 @@ class Passes:
             fields.update({name: seed for name in ("seed", "initial_seed") if isinstance(fields.get(name), int)})
 
     def _begin(self, state: SamplerState, seed: int, epoch: int, shape: Shape, *, to_the_end: bool) -> Pass:
+        """Start the sampler's pass for an epoch, with generators that depend only on the seed and that epoch."""
         mixed = derive_seed(seed, epoch)
         generators = PrivateGenerators(mixed, state.seeds(mixed))
         with generators.used():
@@ -255,5 +257,5 @@ def _examples(drawn: Pass) -> Counter[Any]:
 def _length(sampler: Any) -> float:
     try:
         return len(sampler)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return float("inf")

@@ -17,6 +17,7 @@ SEARCHED = 4096  # elements up to which a container is searched for further ones
 
 
 def nested(sampler: Any) -> Iterator[Any]:
+    """Yield a sampler and those that it wraps."""
     yield sampler
     for name in ("batch_sampler", "sampler"):
         inner = getattr(sampler, "__dict__", {}).get(name)
@@ -25,6 +26,7 @@ def nested(sampler: Any) -> Iterator[Any]:
 
 
 def set_epoch(sampler: Any, epoch: int) -> None:
+    """Tell the epoch to the sampler and to those that it wraps, as far as they take one."""
     for part in nested(sampler):
         if callable(getattr(part, "set_epoch", None)):
             part.set_epoch(epoch)
@@ -72,6 +74,7 @@ class SamplerState:
         }
 
     def counters(self) -> list[int]:
+        """Return the current values of the integer attributes."""
         return [value for attributes in self._attributes for value in attributes.values() if type(value) is int]
 
     def restore(self) -> None:

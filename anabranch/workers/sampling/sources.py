@@ -66,6 +66,7 @@ class BatchSource(Protocol):
 
 
 def without(positions: Indices, skipped: Iterable[range]) -> Indices:
+    """Return the positions that lie in none of the skipped ranges."""
     for span in skipped:
         positions = positions[(positions < span.start) | (positions >= span.stop)]
     return positions
@@ -112,6 +113,8 @@ def _processes_for_an_epoch(loader: DataLoader[Any]) -> Any:
 
 @dataclass
 class _ReservedStep:
+    """A step that is still to be loaded, with its positions and the micro-batches that are planned for them."""
+
     positions: Indices
     shape: int
     plan: Plan
@@ -178,6 +181,7 @@ class DatasetSource:
         return self.order.description(recipe.seed)
 
     def _plan(self, positions: Indices, shape: int) -> Plan:
+        """Divide a step's positions into micro-batches of the dataset's items, and fill up the small ones."""
         positions = without(positions, self._skipped)
         if not positions.size:
             return []
@@ -250,6 +254,15 @@ class DatasetSource:
 
     def drop(self) -> None:
         self._steps.popleft()
+
+    def forget(self) -> None:
+        """Drop all steps that are expected."""
+        self._steps.clear()
+        self._batches = None
+
+    def fill_up_to(self, least: int) -> None:
+        """Give all later micro-batches at least so many items."""
+        self._least = min(least, self.micro)
 
     def skip(self, positions: range) -> None:
         self._skipped.append(positions)

@@ -52,11 +52,13 @@ def generators_of(loader: Any, seed: int) -> PrivateGenerators:
 
 
 def begin_pass(loader: Any, epoch: int) -> Iterator[Any]:
+    """Tell the loader or its sampler the epoch, and return a new iterator over it."""
     if callable(getattr(loader, "set_epoch", None)):
         loader.set_epoch(epoch)
     elif isinstance(loader, DataLoader):
         set_epoch(sampler_of(loader), epoch)
-    return iter(loader)
+    batches: Iterator[Any] = iter(loader)
+    return batches
 
 
 class StreamSource:
@@ -193,6 +195,7 @@ class StreamSource:
         return self._ended[-1].stop or 0
 
     def _read_to(self, stop: int) -> None:
+        """Read the stream up to the position `stop`, and keep the batches that are recent or still needed."""
         while (position := self._position) < stop:
             self._kept[position] = self._read()
             if position % self._step_size == 0:

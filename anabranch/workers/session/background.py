@@ -8,9 +8,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import AsyncExitStack, suppress
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
-from anabranch._util import compat
 from anabranch._util.loops import run_async
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol.records import RunRecord
@@ -19,7 +18,6 @@ from anabranch.workers.member.versions.adoption import ParameterStore
 
 EXTRA_S = 1.0  # for the thread to end after it has left
 
-T = TypeVar("T")
 Prepare = Callable[[RunRecord], tuple[ParameterStore, Layout]]
 
 
@@ -37,6 +35,7 @@ class Background:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closing: asyncio.Event | None = None
+        self._leaving = asyncio.Lock()
         self.error: BaseException | None = None
         self._traceback: TracebackType | None = None
 
@@ -70,10 +69,10 @@ class Background:
         """Run `work` in the thread, and wait at most `within_s` for it."""
         done = self.begin(work)
         if done is not None:
-            with suppress(*compat.TIMEOUTS, CancelledError):  # the thread may have ended meanwhile
+            with suppress(TimeoutError, CancelledError):  # the thread may have ended meanwhile
                 done.result(max(0.0, within_s))
 
-    def begin(self, work: Coroutine[Any, Any, T]) -> Future[T] | None:
+    def begin[T](self, work: Coroutine[Any, Any, T]) -> Future[T] | None:
         """Run `work` in the thread. Return None if the thread has ended."""
         assert self._loop is not None
         try:
@@ -114,6 +113,7 @@ class Background:
 
     async def _serve(self) -> None:
         closing_event = asyncio.Event()
+        self._leaving = asyncio.Lock()  # An earlier thread has kept its own.
         self._loop = asyncio.get_running_loop()
         self._closing = closing_event
         if not self.is_open:  # `end` was called before the loop existed
@@ -127,6 +127,8 @@ class Background:
             for task in pending:
                 task.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
+            # This is never released: a leave message would otherwise open a connection while the stack closes them.
+            await self._leaving.acquire()
             if serving in done:
                 serving.result()
 
@@ -137,6 +139,7 @@ class Background:
 
     async def _leave(self, reason: str, within_s: float, left: asyncio.Event) -> None:
         try:
-            await self._client.leave(reason, within_s)
+            async with self._leaving:
+                await self._client.leave(reason, within_s)
         finally:
             left.set()

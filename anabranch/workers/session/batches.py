@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from anabranch.errors import UsageError
 from anabranch.workers.data.datasets import Shards
@@ -13,10 +12,8 @@ from anabranch.workers.session.controls import Controls
 
 DATA_POLL_S = 0.05  # interval between checks for calls and versions while waiting for data
 
-T = TypeVar("T")
 
-
-def own_batches(controls: Controls, source: Iterable[T]) -> Iterator[T]:
+def own_batches[T](controls: Controls, source: Iterable[T]) -> Iterator[T]:
     vitals = controls.client.vitals
     # The worker may have waited for ranges before.
     vitals.idle = False
@@ -27,7 +24,7 @@ def own_batches(controls: Controls, source: Iterable[T]) -> Iterator[T]:
         yield item
 
 
-def feed_for(controls: Controls, shards: Shards[T], feed: DataFeed | None) -> DataFeed:
+def feed_for[T](controls: Controls, shards: Shards[T], feed: DataFeed | None) -> DataFeed:
     """Return the previous `feed` if it serves this dataset, so that a second loop resumes. Otherwise start one."""
     client = controls.client
     background = controls.background
@@ -41,7 +38,7 @@ def feed_for(controls: Controls, shards: Shards[T], feed: DataFeed | None) -> Da
     return feed
 
 
-def shared_batches(controls: Controls, shards: Shards[T], feed: DataFeed, batch: int) -> Iterator[T]:
+def shared_batches[T](controls: Controls, shards: Shards[T], feed: DataFeed, batch: int) -> Iterator[T]:
     vitals = controls.client.vitals
     while not controls.stopped():
         items = feed.next(batch, DATA_POLL_S)

@@ -13,7 +13,7 @@ from functools import partial
 
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Claim, JobStatus
-from anabranch.workers.data.trace import Diary
+from anabranch.workers.data.trace import TrainingTrace
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.updates.outgoing import DeclinedCall, Outgoing
 from anabranch.workers.session.arrival import Arrival
@@ -57,7 +57,7 @@ class ModelStage(Enum):
 
     AHEAD = auto()  # It trains in a head start, and has not been compared with the run's model, which is on its way.
     FOLLOWING = auto()  # It adopts the run's versions, and contributes to them.
-    FINAL = auto()  # It holds a job's result, which nothing may replace or contribute.
+    FINAL = auto()  # It holds a job's result or a state in lockstep, which no version replaces and no update reports.
 
 
 @dataclass(eq=False, repr=False)
@@ -72,11 +72,11 @@ class StepBoundary:
     local: LocalModel
     arrival: Arrival
     weight_checks: WeightChecks
-    diary: Diary | None
+    trace: TrainingTrace | None
     is_warming_up: Callable[[], bool]  # whether a peer's optimizer state would still help
     on_warm_start: Callable[[], None]  # called when that state was loaded
     stage: ModelStage = field(default=ModelStage.FOLLOWING, init=False)
-    _traced: Incarnation | None = field(default=None, init=False)  # the last incarnation in the diary
+    _traced: Incarnation | None = field(default=None, init=False)  # the last incarnation in the trace
     _recovery: Recovery = field(default_factory=Recovery, init=False)
     _is_held: bool = field(default=False, init=False)
 
@@ -92,6 +92,15 @@ class StepBoundary:
     def joined(self, *, is_ahead: bool) -> None:
         if self.stage is not ModelStage.FINAL:
             self.stage = ModelStage.AHEAD if is_ahead else ModelStage.FOLLOWING
+
+    def follow_versions(self, follows: bool) -> None:
+        """Stop or resume the adoption of versions, for a job in lockstep. Resuming goes back to the adopted ones."""
+        self.stage = ModelStage.FOLLOWING if follows else ModelStage.FINAL
+        store = self.local.store
+        if follows and store is not None and self.local.layout is not None:
+            for fragment in self.local.layout.fragments:
+                store.reset(fragment.index)
+            self.weight_checks.begin()
 
     def run(self, step_s: float = 0.0) -> list[int]:
         """Return the fragments that have new weights. The next boundary is expected in `step_s`."""
@@ -111,9 +120,9 @@ class StepBoundary:
         if local.exchange_state(incarnation.warm_start, background, warming_up=self.is_warming_up()):
             self.on_warm_start()
             local.companion.took_over()
-        if self.diary is not None and incarnation is not self._traced:
-            self.diary.note("life", incarnation.number)
-            incarnation.learner.note = self.diary.note
+        if self.trace is not None and incarnation is not self._traced:
+            self.trace.note("life", incarnation.number)
+            incarnation.learner.note = self.trace.note
             self._traced = incarnation
 
         def send(item: Outgoing | DeclinedCall) -> None:

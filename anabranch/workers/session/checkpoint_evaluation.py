@@ -46,7 +46,7 @@ def answer_request(measures: Measures, client: Client, background: Background, s
     incarnation = client.current
     if incarnation is None or (request := incarnation.evaluation) is None:
         return False
-    if any(map(operator.lt, incarnation.ledger.report()["adopted"], request.versions)):
+    if any(map(operator.lt, incarnation.ledger.report()["adopted"], request.versions, strict=False)):
         return False
     incarnation.evaluation = None
     client.vitals.evaluating = True

@@ -23,7 +23,9 @@ class WeightWatch(Protocol):
     def step_began_with_loaded_weights(self) -> bool: ...
     def script_has_replaced_weights(self) -> bool: ...
     def accept_small_writes(self) -> None: ...
+    def after_step(self) -> None: ...
     def after_adoption(self) -> None: ...
+    def look_for_unsynchronized(self) -> None: ...
 
 
 class Controls(NamedTuple):
@@ -37,6 +39,9 @@ class Controls(NamedTuple):
     count_passed_step: Callable[[], None]  # counts that time as training, although it has changed no weight
     holding_weights: Callable[[], AbstractContextManager[None]]  # as `StepBoundary.held`
     load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit
+    follow_versions: Callable[[bool], None]  # as `StepBoundary.follow_versions`
+    note_warm_start: Callable[[], None]  # The optimizers have a peer's state, and need no warm-up.
+    rests: bool  # whether the worker idles between its steps, for a duty cycle or for inference
     has_precise_base: Callable[[], bool]  # as `LocalModel.has_precise_base`
     show_exact: Callable[[float], None]  # as `LocalModel.show_exact`, within a time limit
     weight_checks: WeightWatch

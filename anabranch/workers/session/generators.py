@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from anabranch.hook.startup.sitecustomize import IN_TRAINING
-from anabranch.workers.data_order import derive_seed, numpy_bit_generator, reseed_globals, restored_globals
+from anabranch.workers.data_order import derive_seed, reseed_globals, restored_globals
 
 #: Seeds that a library has given to torch, although the script has chosen none.
 default_seeds: set[int] = set()
@@ -76,7 +76,7 @@ def _unseeded() -> set[str]:
     names = set()
     if "random" in first_seeds:
         names.add("random")
-    if numpy_bit_generator()._seed_seq is not None:  # `seed` drops it.
+    if np.random.get_bit_generator().seed_seq is not None:  # `seed` drops it.
         names.add("numpy")
     if torch.initial_seed() == first_seeds.get("torch"):
         names.add("torch")
@@ -88,7 +88,7 @@ def _add_entropy(names: Collection[str]) -> None:
     if "random" in names:
         random.setstate(random.Random().getstate())
     if "numpy" in names:
-        kind = type(numpy_bit_generator())
+        kind = type(np.random.get_bit_generator())
         np.random.set_state(np.random.RandomState(kind()).get_state(legacy=False))
     if "torch" in names:
         torch.manual_seed(2**63 + secrets.randbits(63))  # This reaches every device.

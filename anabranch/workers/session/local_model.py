@@ -10,7 +10,6 @@ from typing import Any
 import torch
 
 from anabranch.errors import LayoutMismatch
-from anabranch.merge import copied_buffers, float32_base
 from anabranch.merge.fragments import Layout
 from anabranch.merge.names import BaseCodec
 from anabranch.queue.protocol.messages import Claim
@@ -111,21 +110,19 @@ class LocalModel:
         return self._prepared[1], self.layout
 
     def _copies_buffers(self, record: RunRecord) -> bool:
-        if record.layout is not None:
-            return bool(record.layout.copied_names)
-        return record.schema >= copied_buffers.SCHEMA
+        return record.layout is None or bool(record.layout.copied_names)
 
     def _exact_names(self, record: RunRecord) -> Collection[str]:
         if record.layout is not None:
             return record.layout.exact_names
-        if self.wants_exact_tensors and record.schema >= exact_parameters.SCHEMA:
+        if self.wants_exact_tensors:
             return exact_parameters.choose_exact(self.selection)
         return ()
 
     def _base_codec(self, record: RunRecord, exact: Collection[str]) -> BaseCodec:
         if record.layout is not None:
             return record.layout.base
-        is_possible = record.schema >= float32_base.SCHEMA and record.spec.workers.broadcast == "int4"
+        is_possible = record.spec.workers.broadcast == "int4"
         dtypes = exact_parameters.rounded_dtypes(self.selection, exact)
         if self.wants_float32_base and is_possible and dtypes and torch.bfloat16 not in dtypes:
             return "fp32"
@@ -195,7 +192,7 @@ class LocalModel:
                 "training diverged (NaN or infinity): continuing from the global model, and resetting the "
                 "optimizer state of %d parameters. If this recurs, lower the learning rate or check the data",
                 count,
-            )  # fmt: skip
+            )
 
     def exchange_state(self, warm: WarmStart, background: Background, *, warming_up: bool) -> bool:
         """Send the optimizer state to a joining worker, or load a peer's. Returns whether it was loaded."""

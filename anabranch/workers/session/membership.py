@@ -60,5 +60,6 @@ class Membership:
         return adopted
 
     def report_soon(self) -> None:
+        """Ask the I/O thread for an early heartbeat."""
         if not self.client.will_report:  # Waking the I/O thread costs this one the interpreter's lock.
             self.background.call_soon(self.client.progressed)

@@ -5,11 +5,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import SupportsInt, TypeVar
+from typing import Self, SupportsInt
 
 import torch
 
-from anabranch._util.compat import Self
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
 from anabranch.workers.common.arguments import real, whole
@@ -24,7 +23,6 @@ from anabranch.workers.model.tensors import Selection
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.session.controls import Controls
 
-T = TypeVar("T")
 REWARM_STEPS = 20
 
 
@@ -49,7 +47,7 @@ class Participation(ABC):
     def start(self) -> Self:
         """Join, wait for the global model and return the session. `join` calls this, and lists its errors."""
 
-    def batches(self, source: Shards[T] | Iterable[T], batch: int = 1) -> Iterator[T]:
+    def batches[T](self, source: Shards[T] | Iterable[T], batch: int = 1) -> Iterator[T]:
         """Iterate over training batches until the data ends or the session is `stopped`.
 
         SIGTERM and SIGHUP end the loop at the next step boundary, unless the process has its own handlers.
@@ -68,7 +66,7 @@ class Participation(ABC):
         return self._batches(source, whole("batch", batch))
 
     @abstractmethod
-    def _batches(self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]: ...
+    def _batches[T](self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]: ...
 
     @abstractmethod
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
@@ -197,7 +195,7 @@ class Participation(ABC):
         return self.warmup_factor
 
     @abstractmethod
-    def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
+    def _on_rank_0[T](self, work: Callable[[Controls], T]) -> T:
         """Run `work` in the process that holds the connection, between two steps. Every rank calls this, and gets the
         result and the weights that were adopted meanwhile."""
 

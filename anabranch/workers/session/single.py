@@ -25,12 +25,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Literal, SupportsInt, TypeVar, cast
+from typing import Literal, Self, SupportsInt, cast
 
 import torch
 
-from anabranch._util.compat import Self
-from anabranch._util.system import clocks
 from anabranch.errors import LayoutMismatch, MemberRefused, UsageError
 from anabranch.hook.options import with_launch_options
 from anabranch.merge.fragments import Layout
@@ -42,7 +40,7 @@ from anabranch.spec import RunSpec
 from anabranch.workers.common.arguments import STEP_TOKENS, one_value, real, whole
 from anabranch.workers.common.notice import ShutdownNotice
 from anabranch.workers.data.datasets import Shards
-from anabranch.workers.data.trace import Diary
+from anabranch.workers.data.trace import TrainingTrace
 from anabranch.workers.member.client import DRAINED_LEAVE_S, LEAVE_S, Client
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.member.steps.data_ranges import DataFeed
@@ -72,8 +70,6 @@ from anabranch.workers.session.step_timer import StepTimer
 from anabranch.workers.session.weight_checks import WeightChecks
 
 log = logging.getLogger("anabranch.worker")
-
-T = TypeVar("T")
 
 
 class Session(Participation):
@@ -118,7 +114,7 @@ class Session(Participation):
         can_init: bool = True,
         task: str = "",
         companion: Companion | None = None,
-        diary: Diary | None = None,
+        diary: TrainingTrace | None = None,
         serving: Source | None = None,
         measures: Measures | None = None,
         also_sync: AlsoSync | None = None,
@@ -310,7 +306,7 @@ class Session(Participation):
         if store is not None:
             loss = self._device_reads.wait(store, membership.incarnation().learner, loss)
         vitals = membership.client.vitals
-        trained_s = self._timer.count_training(vitals, clocks.monotonic())
+        trained_s = self._timer.count_training(vitals, time.monotonic())
         self._count_tokens(count)
         self._steps += 1
         self._weight_checks.after_step()
@@ -322,9 +318,9 @@ class Session(Participation):
         vitals.learning_rate = _learning_rate(self.optimizer)
         self._timer.trained_s = trained_s
 
-        boundary_at = clocks.monotonic()
+        boundary_at = time.monotonic()
         self._boundary.run(trained_s)
-        self._timer.exchanged_s = clocks.monotonic() - boundary_at
+        self._timer.exchanged_s = time.monotonic() - boundary_at
         self._rests.rest(trained_s, first=self._steps == 1)
         self._timer.count_step(vitals)
         membership.report_soon()
@@ -352,7 +348,7 @@ class Session(Participation):
         self._membership.background.check()
         return not self.stopped
 
-    def _batches(self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]:
+    def _batches[T](self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]:
         with self.notice.heeded():
             if isinstance(source, Iterable) and not hasattr(source, "fingerprint"):
                 yield from own_batches(self._controls(), source)
@@ -374,7 +370,7 @@ class Session(Participation):
         self._membership.report_soon()
         return True
 
-    def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
+    def _on_rank_0[T](self, work: Callable[[Controls], T]) -> T:
         return work(self._controls())
 
     def _controls(self) -> Controls:
@@ -387,6 +383,9 @@ class Session(Participation):
             count_passed_step=lambda: self._timer.count_passed_step(self._client.vitals),
             holding_weights=self._boundary.held,
             load_final=self._boundary.load_final,
+            follow_versions=self._boundary.follow_versions,
+            note_warm_start=self._on_warm_start,
+            rests=self._rests.duty < 1 or self._rests.yields,
             has_precise_base=self._local.has_precise_base,
             show_exact=lambda within_s: self._local.show_exact(self._client, within_s),
             weight_checks=self._weight_checks,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 
-from anabranch._util.system import clocks
 from anabranch.workers.member.heartbeat import Vitals
 
 
@@ -26,28 +26,29 @@ class StepTimer:
         return self.began_at != 0
 
     def begin(self) -> None:
-        self.began_at = clocks.monotonic()
+        self.began_at = time.monotonic()
         self.step_began_at = self.began_at
 
     def restart_step(self) -> None:
         """Keep the time since the last step out of the training time."""
-        self.step_began_at = clocks.monotonic()
+        self.step_began_at = time.monotonic()
 
     def count_training(self, vitals: Vitals, now: float) -> float:
+        """Count the time since the step began as training, and return it."""
         trained_s = now - self.step_began_at
         vitals.train_s += trained_s
         return trained_s
 
     def count_passed_step(self, vitals: Vitals) -> None:
         """Count a step of another worker as training. The run takes any other time for the cost of synchronizing."""
-        now = clocks.monotonic()
+        now = time.monotonic()
         self.count_training(vitals, now)
         vitals.life_s = now - self.began_at
         self.step_began_at = now
 
     def count_step(self, vitals: Vitals) -> None:
         """Count the step's whole duration, and begin the next step."""
-        now = clocks.monotonic()
+        now = time.monotonic()
         vitals.stepped(now - self.step_began_at)
         vitals.life_s = now - self.began_at
         self.step_began_at = now

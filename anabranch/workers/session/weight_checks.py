@@ -28,6 +28,7 @@ class WeightChecks:
     _loaded: LoadedWeights | None = field(default=None, init=False)
 
     def begin(self) -> None:
+        self.close()
         local = self.local
         identity = self.membership.client.identity
         is_worker = identity.role == "worker"
@@ -37,10 +38,13 @@ class WeightChecks:
             self._loaded = LoadedWeights(parameters, local.optimizers)
 
     def after_step(self) -> None:
-        if self._unsynchronized is not None:
-            self._unsynchronized.look()
+        self.look_for_unsynchronized()
         if self._loaded is not None and self._loaded.stepped():
             self._discard_loaded_weights()
+
+    def look_for_unsynchronized(self) -> None:
+        if self._unsynchronized is not None:
+            self._unsynchronized.look()
 
     def _discard_loaded_weights(self) -> None:
         local = self.local

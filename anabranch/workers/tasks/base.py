@@ -6,12 +6,11 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, Self, runtime_checkable
 
 import numpy as np
 import torch
 
-from anabranch._util.compat import Self
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data.datasets import TokenBatch as TokenBatch
 from anabranch.workers.muon import Muon
@@ -118,6 +117,7 @@ class Recipe:
             require(getattr(self, name) >= 0, name, getattr(self, name), "at least 0")
 
     def rate(self, global_tokens: int) -> float:
+        """Return the learning rate after the run has merged so many tokens."""
         peak = self.learning_rate
         floor = min(peak, self.final_learning_rate) if self.total_tokens else peak  # no decay without a known end
         return CosineSchedule(peak, floor, self.warmup_tokens, self.total_tokens).at(global_tokens)

@@ -20,8 +20,9 @@ from torch import nn
 from torch.nn import functional
 
 from anabranch._util.values import folder
-from anabranch.workers.data.corpus import MAX_BYTES, ByteCorpus, check_encoding, load_corpus
+from anabranch.workers.data.corpus import MAX_BYTES, ByteCorpus, load_corpus
 from anabranch.workers.data.datasets import TokenWindows, text_windows
+from anabranch.workers.data.decoding import check_encoding
 from anabranch.workers.tasks.base import Recipe, TokenBatch, continued, generator_of
 from anabranch.workers.tasks.options import read_options, require
 
@@ -52,7 +53,7 @@ class GPTConfig(Recipe):
     weight_decay: float = 0.1
     data: str = ""  # a folder of text, or a file; empty: the Python standard library's sources
     column: str = ""  # text column of JSON lines, JSON or Parquet; empty: plain text files
-    encoding: str = ""  # files are converted from this to UTF-8; empty: raw bytes
+    encoding: str = ""  # of the files that are not Unicode; empty: detected
     max_mb: float = MAX_BYTES / 1e6  # 10⁶ bytes of text that are read at most
 
     def __post_init__(self) -> None:
@@ -183,6 +184,7 @@ class GPTTask:
         return self.config.rate(global_tokens)
 
     def sample(self, model: nn.Module, prompt: str, length: int, temperature: float, seed: int) -> str:
+        """Generate `length` bytes after `prompt`, replacing invalid UTF-8."""
         return generate(model, self.config, prompt.encode(), length, temperature, seed).decode(errors="replace")
 
     def _corpus(self) -> ByteCorpus:

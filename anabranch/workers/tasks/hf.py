@@ -32,8 +32,9 @@ from anabranch.workers.data.chat_formats import parse_mapping
 from anabranch.workers.data.chat_templates import stop_tokens
 from anabranch.workers.data.chat_tokens import ChatSource
 from anabranch.workers.data.conversations import AnswerBatch, Conversations, load_conversations
-from anabranch.workers.data.corpus import check_encoding, heldout_length, windows
+from anabranch.workers.data.corpus import heldout_length, windows
 from anabranch.workers.data.datasets import TokenWindows
+from anabranch.workers.data.decoding import check_encoding
 from anabranch.workers.data.preview import preview_lines
 from anabranch.workers.data.repositories import HUB_NAME, locate
 from anabranch.workers.data.tokens import TokenCorpus, load_tokens
@@ -50,8 +51,15 @@ _LOADING = threading.Lock()  # transformers patches its classes while loading, w
 HELDOUT_WINDOWS = 64
 _TEXT_CONTEXT = 128  # packed text loses nothing to a short context
 _HASHED = (
-    "*.safetensors", "*.bin", "config.json", "tokenizer*", "vocab*", "merges.txt", "spiece.model", "*.tiktoken",
-)  # fmt: skip
+    "*.safetensors",
+    "*.bin",
+    "config.json",
+    "tokenizer*",
+    "vocab*",
+    "merges.txt",
+    "spiece.model",
+    "*.tiktoken",
+)
 
 
 @dataclass(frozen=True)
@@ -68,7 +76,7 @@ class HFConfig(Recipe):
     column: str = ""  # text column of record files (--column); empty: plain text files
     columns: str = ""  # column mapping for `chat`, such as prompt=title,completion=body
     template: bool = True  # false: concatenate messages even if the tokenizer has a chat template
-    encoding: str = "utf-8"
+    encoding: str = ""  # of the files that are not Unicode; empty: detected
     chat: bool = False  # train on the answers in conversations; `sample` then answers a question
     checksum: str = ""  # required checksum of the model folder; empty: not checked
     context: int = 0  # inputs per sequence; 0: chosen from the conversations, or 128 for text
@@ -99,7 +107,7 @@ class HFConfig(Recipe):
             require(getattr(self, name) >= 1, name, getattr(self, name), "at least 1")
         super().__post_init__()
         require(0 <= self.lora_dropout < 1, "lora_dropout", self.lora_dropout, "at least 0, below 1")
-        allowed = check_encoding(self.encoding)
+        allowed = self.encoding and check_encoding(self.encoding)
         if allowed:
             require(False, "encoding", self.encoding, allowed)
         require(self.dtype in DTYPES, "dtype", self.dtype, f"one of {', '.join(DTYPES)}")
@@ -141,9 +149,10 @@ class HFTask:
         if not self.config.model or not (model / "config.json").is_file():
             require(
                 bool(HUB_NAME.fullmatch(self.config.model)) and not model.is_dir(),
-                "model", self.config.model,
+                "model",
+                self.config.model,
                 "a folder with a config.json on this machine, or owner/name on the hub; name one with --model",
-            )  # fmt: skip
+            )
             self._place: str | Path = self.config.model
         else:
             self._place = model
@@ -162,8 +171,10 @@ class HFTask:
         self._limit = limit
         require(
             limit is None or self.config.context <= limit,
-            "context", self.config.context, f"at most the model's max_position_embeddings = {limit}",
-        )  # fmt: skip
+            "context",
+            self.config.context,
+            f"at most the model's max_position_embeddings = {limit}",
+        )
         model.config.use_cache = False  # training needs no KV cache
         self._embedded = getattr(model.get_input_embeddings(), "num_embeddings", None)
         checkpointing = self._enable_checkpointing(model, device)
@@ -176,6 +187,7 @@ class HFTask:
         return (self._with_adapters(model) if self.config.lora else model).to(device)
 
     def _load(self, device: torch.device) -> Any:
+        """Load the pretrained model. Only one whose weights stay frozen gets less precision than float32."""
         transformers = _needed("transformers")
         transformers.utils.logging.disable_progress_bar()  # it would clutter each worker's log
         if self.config.lora:
@@ -201,6 +213,7 @@ class HFTask:
         return model
 
     def _enable_checkpointing(self, model: Any, device: torch.device) -> bool:
+        """Enable gradient checkpointing as the options ask, and return whether it is on."""
         wish = self.config.gradient_checkpointing
         possible = model.supports_gradient_checkpointing
         require(possible or wish is not True, "gradient_checkpointing", wish, f"false for {type(model).__name__}")
@@ -314,11 +327,13 @@ class HFTask:
         return self.config.batch
 
     def dataset(self) -> TokenWindows | Conversations:
+        """Return the conversations, or else the training tokens in windows of `context`."""
         if self.config.chat:
             return self._conversations[0]
         return TokenWindows(self._tokens.train, self._window, self._tokens.fingerprint)
 
     def batches(self, seed: int, worker: str) -> Iterator[TokenBatch | AnswerBatch]:
+        """Yield random conversations or windows without end, in an order that the seed and the worker decide."""
         rng = generator_of(seed, worker)
         while self.config.chat:
             train = self._conversations[0]
@@ -361,6 +376,7 @@ class HFTask:
         return preview_lines(self._conversations[0], self._heldout_conversations(), self.tokenizer, examples)
 
     def _locate(self, evaluation: bool) -> Path | None:
+        """Return the local place of the training or evaluation data, or None for the standard library."""
         config = self.config
         if evaluation:
             name = config.eval_data or config.data
@@ -452,6 +468,7 @@ class HFTask:
         return text
 
     def _answer(self, model: Any, question: str, length: int, temperature: float, seed: int) -> str:
+        """Generate the answer to a question, prefixed with a newline."""
         asked = [{"role": "user", "content": question}]
         text = self.tokenizer.apply_chat_template(asked, tokenize=False, add_generation_prompt=True)
         inputs = self.tokenizer(text, add_special_tokens=False, return_tensors="pt").to(

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 from pydantic import ConfigDict, ValidationError, create_model
 
 from anabranch._util.values import with_unit
 from anabranch.errors import SpecError
 
-T = TypeVar("T")
-
 _EXACT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
 
-def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
+def read_options[T](kind: type[T], options: Mapping[str, Any], task: str) -> T:
     """Validate `task.options` and convert them to a dataclass.
 
     Args:

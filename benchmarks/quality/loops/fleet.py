@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from anabranch.engines.optimizer.response import RESPONSE_SCHEMA, response_of, summarize
+from anabranch.engines.optimizer.response import response_of, summarize
 from anabranch.engines.optimizer.step import OptimizerStep
 from anabranch.frontends.unchanged_loop.dealing import Dealer, Turns, turns_of
 from anabranch.frontends.unchanged_loop.stepping.strides import Strides
@@ -109,7 +109,7 @@ class Fleet:
         self._dealt = dict(enumerate(counts))
         self._inner_steps = inner_steps
         self._script = first.script
-        response = summarize([first.response], RESPONSE_SCHEMA)
+        response = summarize([first.response])
         recipe = JobRecipe(steps=0, batch=first.script.batch, averaged=True, sliced=True, response=response)
         self._stability = Stability()
         self._job = JobState(recipe, 1, stability=self._stability)

@@ -42,6 +42,12 @@ def tolerances_of(alone: Sequence[Result]) -> Tolerances:
     return tolerances
 
 
+def centered_on(own: Result, tolerances: Tolerances) -> Tolerances:
+    """Move each figure's tolerance to its value in the run alone that has the same seed."""
+    margins = {name: (high - low) / 2 for name, (low, high) in tolerances.items()}
+    return tolerances | {name: (value - margins[name], value + margins[name]) for name, value in own.figures.items()}
+
+
 def figures_of(run: Result, alone: Sequence[Result]) -> Figures:
     """Return a run's figures, and its mean distance from the runs alone."""
     return run.figures | {"distance": fmean(distance(run, other) for other in alone)}
@@ -50,3 +56,12 @@ def figures_of(run: Result, alone: Sequence[Result]) -> Figures:
 def misses(figures: Figures, tolerances: Tolerances) -> list[str]:
     """Return the names of the figures that are too high, too low or not a number."""
     return [name for name, (low, high) in tolerances.items() if not low <= figures[name] <= high]
+
+
+def used_share(figures: Figures, tolerances: Tolerances) -> float:
+    """Return the largest share of its tolerance that any figure uses. Above 1, it lies outside."""
+    shares = [figures["distance"] / tolerances["distance"][1]]
+    for name, (low, high) in tolerances.items():
+        if name != "distance":
+            shares.append(abs(2 * figures[name] - low - high) / (high - low))
+    return max(shares)

@@ -26,10 +26,12 @@ def hub(monkeypatch):
             return SimpleNamespace(siblings=[SimpleNamespace(rfilename=name) for name in FILES])
 
     library = SimpleNamespace(
-        HfApi=Hub, try_to_load_from_cache=lambda model, name: hub.here, hf_hub_url=lambda model, name: name,
+        HfApi=Hub,
+        try_to_load_from_cache=lambda model, name: hub.here,
+        hf_hub_url=lambda model, name: name,
         get_hf_file_metadata=lambda url: SimpleNamespace(size=FILES[url]),
         hf_hub_download=lambda model, name: hub.fetched.append((model, name)),
-    )  # fmt: skip
+    )
     monkeypatch.setitem(sys.modules, "huggingface_hub", library)
     return hub
 

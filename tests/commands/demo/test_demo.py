@@ -107,8 +107,8 @@ def test_a_short_demo_with_a_worker_killed_in_the_middle(tmp_path: Path) -> None
         assert worker["tokens_applied"] > 0, worker
         assert worker["tokens_processed"] == sum(worker[f"tokens_{column}"] for column in COLUMNS), worker
     assert workers["half"]["tokens_lost"] > 0
-    tape = [json.loads(line) for line in (tmp_path / "run" / "tape.jsonl").read_text().splitlines()]
-    assert any(event["kind"] == "gone" and event["name"] == "half" for event in tape)
+    event_log = [json.loads(line) for line in (tmp_path / "run" / "tape.jsonl").read_text().splitlines()]
+    assert any(event["kind"] == "gone" and event["name"] == "half" for event in event_log)
     _sample(Path(summary["checkpoint"]))
 
 
@@ -209,13 +209,25 @@ class Stage:
         self.synchronizer = SimpleNamespace(stopped=asyncio.Event(), checkpoints=None)
         self.url = RunUrl.parse("redis://:secret@127.0.0.1:0/0?run=demo")
         self.shown: dict[str, Any] = {
-            "heldout": [], "tokens": 0, "live": 0, "open": [], "parameters": 40, "goodput": 0.9, "bytes_sent": 70,
-            "checkpoint": "1", "rounds": {"all arrived": 5}, "refused": {"ledger mismatches": 2}, "ledger": [],
-        }  # fmt: skip
+            "heldout": [],
+            "tokens": 0,
+            "live": 0,
+            "open": [],
+            "parameters": 40,
+            "goodput": 0.9,
+            "bytes_sent": 70,
+            "checkpoint": "1",
+            "rounds": {"all arrived": 5},
+            "refused": {"ledger mismatches": 2},
+            "ledger": [],
+        }
         for name, stand_in in {
-            "bring_up": self.bring_up, "command": self.command, "start": self.start,
-            "current_status": self.current_status, "_TICK_S": 0.0,
-        }.items():  # fmt: skip
+            "bring_up": self.bring_up,
+            "command": self.command,
+            "start": self.start,
+            "current_status": self.current_status,
+            "_TICK_S": 0.0,
+        }.items():
             monkeypatch.setattr(f"anabranch.commands.demo.run.{name}", stand_in)
 
     @asynccontextmanager
@@ -272,22 +284,34 @@ async def test_a_demo_from_beginning_to_end(tmp_path: Path, monkeypatch: pytest.
         ),
     ]
     assert stage.told == [
-        ("pause", "measuring version 0"), ("resume", None),
+        ("pause", "measuring version 0"),
+        ("resume", None),
         *(("drain", name) for name in ("full", "half", "quarter", "full-2")),
-        ("pause", "measuring the final model"), ("stop", None),
-    ]  # fmt: skip
+        ("pause", "measuring the final model"),
+        ("stop", None),
+    ]
     assert stage.phases == [
-        "measuring version 0", "training", "merging the last work", "measuring the final model", "stopping"
-    ]  # fmt: skip
+        "measuring version 0",
+        "training",
+        "merging the last work",
+        "measuring the final model",
+        "stopping",
+    ]
     assert stage.ended == [name for name, *_ in stage.started], "nobody is left running"
     assert found.pop("seconds") >= 0
     assert found.pop("page")["address"] == stage.page
     same = {name: stage.shown[name] for name in ("tokens", "parameters", "goodput", "bytes_sent", "checkpoint")}
     [row] = found.pop("workers")
     assert found == {
-        **same, "heldout_loss_start": 5.6, "heldout_loss_end": 1.7, "rounds": {"all arrived": 5},
-        "refused": {"ledger mismatches": 2}, "ended": {}, "answers": None, "ledger_mismatches": 2,
-    }  # fmt: skip
+        **same,
+        "heldout_loss_start": 5.6,
+        "heldout_loss_end": 1.7,
+        "rounds": {"all arrived": 5},
+        "refused": {"ledger mismatches": 2},
+        "ended": {},
+        "answers": None,
+        "ledger_mismatches": 2,
+    }
     assert row.pop("tokens_processed") == sum(row[f"tokens_{column}"] for column in COLUMNS) == 6
     assert sorted(row.values(), key=str) == [0, 0, 1, 2, 3, "full"], "whole tokens that add up"
 

@@ -56,6 +56,15 @@ def test_work_that_every_gpu_does_limits_the_gain_and_is_named(slow, loss):
     assert report.LOSSES[loss] in said(measured(**slow))
 
 
+def test_the_report_says_which_links_allow_lockstep():
+    profile = measured(recipe=TRAINER, batch_s=14.0, notes=ScriptNotes(lockstep=True))
+    assert [on_four(profile, mbit).is_lockstep for mbit in (1000, 100)] == [True, False]
+    assert 3 < on_four(profile, 1000).speedup < on_four(profile, 100).speedup
+    assert "Those with * would make local steps" in said(profile)
+    streaming = measured(recipe=TRAINER, notes=ScriptNotes(method_reason="the script reads its data as a stream"))
+    assert "would make local steps, because the script reads its data as a stream." in said(streaming)
+
+
 def test_a_divided_evaluation_costs_less_and_is_reported():
     whole = measured(recipe=TRAINER, evaluation_s=4000)
     divided = whole.model_copy(update={"job": replace(whole.job, divided_evaluation=0.9)})

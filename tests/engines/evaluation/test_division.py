@@ -10,7 +10,7 @@ import torch
 from tests.support.training import evaluating_scripts
 from tests.support.training.evaluating_scripts import EPOCH_STEPS, EPOCHS, HELD_OUT, Net, held_out, metrics_of
 from tests.support.training.launched_workers import LIMIT_S, Workers
-from tests.support.up import up
+from tests.support.up import LOCAL_STEPS, up
 from tests.support.wait import wait_until_sync
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
@@ -91,7 +91,7 @@ def test_an_evaluation_that_keeps_its_own_outputs_is_not_divided(job, kind):
 
 @pytest.mark.release
 def test_one_worker_evaluates_predictions_that_are_too_large_and_the_other_trains_on(job):
-    workers = job("trainer", width=70 * 1024)
+    workers = job("trainer", *LOCAL_STEPS, width=70 * 1024)
     first, second = ([(one["step"], one["epoch"], one["eval_loss"]) for one in workers.result(name)] for name in "ab")
     assert first == second
     assert [one[:2] for one in first] == [(step, step / EPOCH_STEPS) for step in STEPS]
@@ -100,7 +100,7 @@ def test_one_worker_evaluates_predictions_that_are_too_large_and_the_other_train
 
 
 def test_the_job_ends_although_its_only_evaluator_has_died(job, tmp_path):
-    workers = job("trainer", width=70 * 1024, dies="ab")
+    workers = job("trainer", *LOCAL_STEPS, width=70 * 1024, dies="ab")
     wait_until_sync(lambda: any(one.poll() == -9 for one in workers.processes.values()), "one has died", LIMIT_S)
     survivor = "ab".replace((tmp_path / "died").read_text(), "")
     assert [entry["step"] for entry in workers.result(survivor)] == [STEPS[0], STEPS[2]]

@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader
 from anabranch.errors import UsageError
 from anabranch.frontends.huggingface.predictions import divide_predictions
 from anabranch.frontends.lightning.validation import divide_validation
-from anabranch.identity.captured_values import MAX_OBJECTS
-from anabranch.identity.trials.saved_state import SavedState
+from anabranch.inspection.captured_values import MAX_OBJECTS
+from anabranch.trials.saved_state import SavedState
 from anabranch.workers.common.patching import wrap
 from tests.support.training.divided_evaluations import FIRST, SECOND, Facts, division_of, prepare, simulate
 
@@ -185,9 +185,14 @@ def with_lightning(case, facts):
     counts, count = counter()
     module = Module(case, count)
     trainer = pl.Trainer(
-        max_epochs=EVALUATIONS, limit_train_batches=1, num_sanity_val_steps=0, logger=False,
-        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
-    )  # fmt: skip
+        max_epochs=EVALUATIONS,
+        limit_train_batches=1,
+        num_sanity_val_steps=0,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
 
     def validate(shared, original):
         prepare(shared, trainer.global_step)

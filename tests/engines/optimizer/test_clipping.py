@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.engines.optimizer.fixed_scaling import fixed_factors
 from anabranch.engines.optimizer.step import BatchPart, OptimizerStep
-from anabranch.workers.common.torch_versions import has_torch
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
@@ -57,7 +56,7 @@ def test_the_limit_of_adam_grows_as_the_part_shrinks(kind, part, factor):
     "clip",
     [
         clip_grad_norm_,
-        pytest.param(in_two_calls, marks=pytest.mark.skipif(not has_torch((2, 6)), reason="torch has no such calls")),
+        in_two_calls,
         torch.compile(clip_grad_norm_, backend="eager"),
     ],
 )
@@ -77,7 +76,7 @@ def test_the_limit_is_raised_only_for_the_jobs_weights_and_only_during_the_job(c
     assert clipped(weight, 100) == 0.5
 
 
-@pytest.mark.skipif(not has_torch((2, 7)), reason="torch cannot compile its own clipping as one graph")
+@pytest.mark.skipif(torch.__version__ < "2.11", reason="torch 2.10 cannot compile its own clipping as one graph")
 def test_clipping_that_is_compiled_as_one_graph_follows_the_part_without_compiling_again():
     model, graphs = torch.nn.ParameterList([weight_with_gradient()]), []
 
@@ -119,7 +118,7 @@ async def test_a_real_worker_clips_at_the_limit_of_its_part(run_url, run_name, m
 
     give_every_worker(monkeypatch, part=part)
     async with bench(
-        run_url, spec_of(run_name, job={"exact_epochs": True, "scale_clipping": is_on, "measured_rates": False})
+        run_url, spec_of(run_name, job={"exact_epochs": True, "scale_clipping": is_on}, merge={"matrix": "lift"})
     ) as run:
         norms = await asyncio.to_thread(train, run.url)
     assert {norm for size, norm in norms if size == part} == {limit}

@@ -11,20 +11,19 @@ import anabranch
 from anabranch.engines.optimizer.fixed_scaling import can_boost
 from anabranch.merge.codecs import decode, encode, scaled
 from anabranch.queue.protocol.messages import Verdict
-from anabranch.queue.protocol.records import RunRecord
-from anabranch.spec import RunSpec, parse_spec, parse_stored
 from anabranch.workers.member.updates.ledger import Ledger
 from tests.support.core.job_fleet import Fleet
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
 
-def boosted(workers, batch=8, least=1, **settings):
+def boosted(workers, batch=8, least=1, can_boost=True):
     """Return the workers' usual boost, and how far the model has moved with steps of 0.01 times the boost."""
-    fleet = Fleet(steps=64, batch=batch, **settings)
+    fleet = Fleet(steps=64, batch=batch)
     before = np.concatenate(fleet.world.theta)
     for number in range(workers):
         fleet.join(f"w{number}", least=least, grain=least)
+        fleet.world.sharing[f"w{number}"].chooser.boosts = can_boost
     fleet.finish()
     return np.median(fleet.scripts["w0"].boosts), float(np.mean(np.concatenate(fleet.world.theta) - before))
 
@@ -32,7 +31,7 @@ def boosted(workers, batch=8, least=1, **settings):
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "batch", "boost"), [(1, 8, 1), (4, 8, 4**0.25), (8, 8, 8**0.25), (32, 32, 2)])
 def test_the_boost_follows_the_part_of_the_batch_and_leaves_the_merged_length_alone(workers, batch, boost):
-    (used, moved), (unused, plain) = (boosted(workers, batch, job={"rate_boost": on}) for on in (True, False))
+    (used, moved), (unused, plain) = (boosted(workers, batch, can_boost=on) for on in (True, False))
     assert (used, unused) == (pytest.approx(boost), 1)
     assert moved == pytest.approx(plain, rel=0.02)
 
@@ -79,15 +78,6 @@ def test_only_weights_that_adam_trains_can_be_boosted():
     assert not can_boost([type("AdamWScheduleFree", (torch.optim.AdamW,), {})([one])], [one])
 
 
-@pytest.mark.parametrize("schema", [6, 7])
-def test_a_stored_run_keeps_its_rules(schema):
-    older = parse_stored(RunSpec().to_wire(6))
-    for job in (older.job, parse_spec({"seed": 0}).as_before(older).job):
-        assert (job.rate_boost, job.scale_clipping) == (False, False)
-    for spec in (older, RunSpec()):
-        assert RunRecord.unpack(RunRecord(spec, None, schema).pack()).spec == spec
-
-
 @pytest.mark.parametrize(("own_data", "boost"), [(False, 2**0.25), (True, 1)])
 async def test_real_workers_step_with_the_boost_and_the_script_never_sees_it(run_url, run_name, own_data, boost):
     def train(url):
@@ -107,6 +97,6 @@ async def test_real_workers_step_with_the_boost_and_the_script_never_sees_it(run
 
     with pytest.MonkeyPatch.context() as patched:
         give_every_worker(patched, part=1)
-        async with bench(run_url, spec_of(run_name, job={"exact_epochs": True, "measured_rates": False})) as run:
+        async with bench(run_url, spec_of(run_name, job={"exact_epochs": True}, merge={"matrix": "lift"})) as run:
             lengths = await asyncio.gather(*(asyncio.to_thread(train, run.url) for _ in range(2)))
     assert max(map(max, lengths)) == pytest.approx(0.01 * boost, rel=1e-3)

@@ -19,8 +19,7 @@ from anabranch.engines.optimizer.step import BatchPart, OptimizerStep
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.replay.archive import replay_merges
-from anabranch.spec import RunSpec, parse_spec, parse_stored
-from anabranch.workers.common.torch_versions import has_torch
+from anabranch.spec import RunSpec, parse_spec
 from tests.support.core.job_fleet import Fleet
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
@@ -53,21 +52,13 @@ def weights(count=8):
     ("kind", "expected"),
     [
         (torch.optim.AdamW, ADAMW),
-        pytest.param(
-            partial(torch.optim.Adam, decoupled_weight_decay=True, fused=True),
-            ADAMW,
-            marks=pytest.mark.skipif(not has_torch((2, 7)), reason="Adam has no such option"),
-        ),
+        (partial(torch.optim.Adam, decoupled_weight_decay=True, fused=True), ADAMW),
         (torch.optim.Adam, OptimizerResponse(1, False, 0.999)),
         (partial(torch.optim.Adam, betas=(0.9, 0.95)), OptimizerResponse(1, False, 0.95)),
         (torch.optim.RAdam, OptimizerResponse(1, False, 0.999)),
         (torch.optim.RMSprop, OptimizerResponse(1, False, 0.99)),
         (partial(torch.optim.RMSprop, eps=1.0), OptimizerResponse(0, True, 0.99)),
-        pytest.param(
-            getattr(torch.optim, "Muon", None),
-            OptimizerResponse(1, True, whole_step_reason=f"Muon {NEGLECTS}"),
-            marks=pytest.mark.skipif(not has_torch((2, 9)), reason="torch has no Muon"),
-        ),
+        (torch.optim.Muon, OptimizerResponse(1, True, whole_step_reason=f"Muon {NEGLECTS}")),
         (partial(torch.optim.SGD, momentum=0.9, nesterov=True), OptimizerResponse(0, True)),
         (Adam, OptimizerResponse(0, True)),
         (Signs, OptimizerResponse(1, whole_step_reason=f"Signs {NEGLECTS}")),
@@ -196,9 +187,8 @@ def test_trials_of_larger_steps_cost_a_short_job_no_progress(workers):
     assert np.mean([script.progress for script in scripts]) == pytest.approx(64, rel=0.02)
 
 
-def test_older_runs_and_named_rules_keep_the_fixed_factors():
-    chosen = [{"merge": {"matrix": "radial"}}, {"job": {"rate_boost": False}}, {"job": {"measured_rates": False}}]
-    assert not any(spec.measures_rates for spec in (parse_stored(RunSpec().to_wire(7)), *map(parse_spec, chosen)))
+def test_a_named_merge_rule_keeps_the_fixed_factors():
+    assert not parse_spec({"merge": {"matrix": "radial"}}).measures_rates
     assert RunSpec().measures_rates
 
 
@@ -235,11 +225,12 @@ def test_averaged_updates_count_by_their_tokens(averaged, share):
         script.model[0].weight.data[row] += 0.01
         return positions.size, 1.0
 
-    fleet = Fleet(steps=100, job={"rate_boost": False})
+    fleet = Fleet(steps=100)
     fleet.recipe, before = fleet.recipe.model_copy(update={"averaged": averaged}), np.concatenate(fleet.world.theta)
     for row, (name, speed) in enumerate({"fast": 3, "slow": 1}.items()):
         fleet.join(name, speed, least=2, grain=2)
         fleet.world.sharing[name].train = partial(train, fleet.scripts[name], row)
+        fleet.world.sharing[name].chooser.boosts = False
     fleet.finish()
     moved = np.concatenate(fleet.world.theta) - before
     assert 2 * moved.max() / moved.sum() == pytest.approx(share, abs=0.04)

@@ -39,8 +39,7 @@ class Remembering(torch.optim.Optimizer):
 def test_an_optimizer_that_remembers_its_path_is_unknown_even_during_a_warm_up(options, expected):
     optimizer = Remembering([torch.nn.Parameter(torch.zeros(4))], **options)
     torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 100)
-    assert summarize([response_of(optimizer)], schema=14) == expected
-    assert summarize([response_of(optimizer)], schema=13) == ""
+    assert summarize([response_of(optimizer)]) == expected
 
 
 def make_step(optimizer, factors):
@@ -57,14 +56,12 @@ def make_step(optimizer, factors):
 @pytest.mark.parametrize(("job_step", "length"), [(0, 0.1 / 0.001**0.5), (10_000, 0.1)])
 def test_prodigy_takes_half_the_agreed_rate_without_the_long_steps_of_a_new_start(job_step, length):
     optimizer = pytest.importorskip("prodigyopt").Prodigy([torch.nn.Parameter(torch.zeros(1))])
-    assert summarize([response_of(optimizer)], schema=14) == "linear"
+    assert summarize([response_of(optimizer)]) == "linear"
     scaling = Scaling(response_of(optimizer), 1)
     job = JobStatus(recipe=JobRecipe(steps=0, batch=1, response="linear"), done=job_step, tuned_rates=[0.02])
     assert exchange_tuned_rates([scaling], job, CAPACITY).tuned_rates == [1e-6]
     assert make_step(optimizer, scaling.next(1, 1, 1)) == pytest.approx(0.01 * length, rel=1e-3)
     assert exchange_tuned_rates([scaling], job, CAPACITY).tuned_rates == [0.01]
-    earlier_release = JobStatus(recipe=JobRecipe(steps=0, batch=1), done=0)
-    assert exchange_tuned_rates([scaling], earlier_release, CAPACITY) == CAPACITY
 
 
 def test_sgd_keeps_its_momentum_in_a_long_stride():

@@ -22,10 +22,19 @@ ESTIMATES = ("num_input_tokens_seen", "total_flos")
 
 # A worker of a fleet sees these hooks only for its own batches...
 OF_BATCHES = {
-    "forward", "optimizer.step", "on_substep_end", "on_pre_optimizer_step", "on_optimizer_step",
-    "training_step", "on_train_batch_start", "on_train_batch_end", "on_before_zero_grad", "on_before_backward",
-    "on_after_backward", "on_before_optimizer_step",
-}  # fmt: skip
+    "forward",
+    "optimizer.step",
+    "on_substep_end",
+    "on_pre_optimizer_step",
+    "on_optimizer_step",
+    "training_step",
+    "on_train_batch_start",
+    "on_train_batch_end",
+    "on_before_zero_grad",
+    "on_before_backward",
+    "on_after_backward",
+    "on_before_optimizer_step",
+}
 # ...these only if it has trained since the last one...
 OF_STRETCHES = {"on_log.loss", "log_history.loss", "log_metrics.loss", "on_save", "on_save_checkpoint"}
 # ...and these only if the run does not have the result yet.

@@ -13,7 +13,7 @@ from pathlib import Path
 from anabranch.frontends import ATTACH
 from anabranch.hook.options import LaunchOptions
 from tests.frontends.comparison.scripts.options import BATCH, Machine
-from tests.support.up import up
+from tests.support.up import LOCAL_STEPS, up
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import ForkedTrainer
 
@@ -62,13 +62,16 @@ class Script:
             stage.start("alone", **machine)
             return stage.records()[0]
 
-    def one_worker(self):
-        with self.stage("one", launched=True) as stage:
+    def one_worker(self, *settings):
+        with self.stage("one", *settings, launched=True) as stage:
             stage.start("one")
             return stage.records()[0]
 
     def fleet(self):
-        """Two workers begin. One stalls for more than an epoch, the other is killed, and a third joins late."""
+        """Two workers begin. One stalls for more than an epoch, the other is killed, and a third joins late.
+
+        They make local steps, since they wait for each other's progress. `frontends/lockstep/` tests lockstep.
+        """
         options = self.options
         epoch = options.epoch_batches * BATCH
         join, stall, kill = (at * epoch for at in (options.join_at, options.stall_at, options.kill_at))
@@ -78,17 +81,17 @@ class Script:
             "killed": [[0, "wait", "stalled trains"], joined, stalls, [kill, "signal", "SIGKILL"]],
             "late": [[join, "start"], stalls, [kill, "wait", dead]],
         }
-        with self.stage("fleet", launched=True) as stage:
+        with self.stage("fleet", *LOCAL_STEPS, launched=True) as stage:
             for place, name in enumerate(cues):
                 stage.start(name, cues=cues[name], offset=(1 + place) * 1e-5, example_s=EXAMPLE_S)
             return stage.records()
 
     @contextmanager
-    def stage(self, name, launched=False):
+    def stage(self, name, *settings, launched=False):
         folder = self._folder / name
         folder.mkdir()
         with ExitStack() as stack:
-            url = stack.enter_context(up(folder / "run", *SETTINGS)).url if launched else None
+            url = stack.enter_context(up(folder / "run", *SETTINGS, *settings)).url if launched else None
             yield Stage(self.options, folder, url, self._packages, self._checkpoint, stack)
 
     def _interrupted(self):
@@ -113,8 +116,8 @@ class Stage:
     def home(self, name):
         return self._folder / ("shared" if self._options.shared else name)
 
-    def start(self, name, changes=None, **machine):
-        """`changes` are options in which this machine's script differs."""
+    def start(self, name, changes=None, link="", **machine):
+        """`changes` are options in which this machine's script differs, and `link` holds limits for its URL."""
         options, home = replace(self._options, **changes or {}), self.home(name)
         if self._checkpoint and not home.exists():
             shutil.copytree(self._checkpoint.parent, home / "output")
@@ -126,12 +129,18 @@ class Stage:
             words.insert(0, f"{__package__}.launched")
             environment = LaunchOptions(
                 str(self._folder / f"{name}.started"), integration=ATTACH, name=name, ignore=["2"]
-            ).environment(self._url)
+            ).environment(self._url + link)
         with (self._folder / f"{name}.log").open("w") as log:
             self._processes[name] = process = ForkedTrainer(
-                [sys.executable, "-m", *words], env=environment, packages=self._packages, cwd=home,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-            )  # fmt: skip
+                [sys.executable, "-m", *words],
+                env=environment,
+                packages=self._packages,
+                cwd=home,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
         self._stack.callback(_end, process)
 
     def mark(self, name):

@@ -62,7 +62,7 @@ def test_a_replacement_finishes_a_job_that_the_host_lists_and_exports(tmp_path, 
 
     with runs.Script(options, tmp_path).stage("two", launched=True) as stage:
         for name, cues in (("first", [[28, "signal", "SIGTERM"]]), ("second", []), ("afterwards", [])):
-            stage.start(name, cues=cues, example_s=0.02)
+            stage.start(name, cues=cues, example_s=0.08)  # The host samples the loss only once a second.
             stage.records(name)
         workers = stage.records()
         assert [one.status for one in workers] == [-signal.SIGTERM, 0, 0], "\n".join(one.log for one in workers)

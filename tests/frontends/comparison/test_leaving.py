@@ -7,6 +7,7 @@ import pytest
 
 from tests.frontends.comparison.runs import EXAMPLE_S, Script
 from tests.frontends.comparison.scripts.options import Options
+from tests.support.up import LOCAL_STEPS
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -24,7 +25,8 @@ pytestmark = pytest.mark.timeout(600)
 def test_nothing_after_training_runs_and_the_other_worker_finishes(trainer, cause, status, tmp_path):
     options = Options(trainer, evaluation="epoch", save="epoch")
     script, at = Script(options, tmp_path), 1.4 * options.size
-    with script.stage("two", launched=True) as stage:
+    # The cues need both to train. In lockstep, the later one would be a spare, since the batch is indivisible.
+    with script.stage("two", *LOCAL_STEPS, launched=True) as stage:
         cues = [[0, "wait", "staying trains"], [at, *cause]]
         stage.start("leaving", cues=cues, example_s=EXAMPLE_S, max_time="00:01:00:00")
         cues = [[0, "wait", "leaving trains"], [at, "wait", "leaving leaves"]]

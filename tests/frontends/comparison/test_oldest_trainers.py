@@ -58,6 +58,7 @@ def test_the_oldest_trl_of_the_popular_tools_divides_its_steps(packages):
     )
     assert (Path(packages) / "trl-0.18.0.dist-info").is_dir()
     options = ["-n0", "-m", "not soak", "-W", "ignore:Support for Transformers:FutureWarning"]  # from the newest PEFT
+    options += ["-p", "no:huggingface_hub"]  # The old release lacks the plugin that the installed one declares.
     done = run([sys.executable, "-m", "pytest", *options, "tests/frontends/trainers/test_trl.py"])
     assert done.returncode == 0, done.stdout[-6000:]
     assert " skipped" in done.stdout, "the tests of newer features"

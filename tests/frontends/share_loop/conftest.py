@@ -15,7 +15,7 @@ def scripted(monkeypatch, tmp_path):
         run = ScriptedRun(*args, **named)
         monkeypatch.setenv(VARIABLE, LaunchOptions(str(tmp_path / "started")).environment("")[VARIABLE])
         monkeypatch.setattr(launched, "join_job", run.join_job)
-        monkeypatch.setattr(launched, "JobWorker", run.share)
+        monkeypatch.setattr(launched, "new_worker", run.share)
         return run
 
     return start

@@ -166,7 +166,7 @@ def test_all_items_of_a_small_dataset_are_tried_and_each_step_is_waited_for(monk
     monkeypatch.setattr(fit, "LONGEST_S", 1000)
 
     class Loss:
-        backward = partial(done.append, "backward")
+        backward = staticmethod(partial(done.append, "backward"))
 
         def detach(self):
             return self

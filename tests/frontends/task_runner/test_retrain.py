@@ -13,6 +13,7 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+from anabranch._version import VERSION
 from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.frontends.task_runner import retrain as retraining
@@ -22,7 +23,7 @@ from anabranch.frontends.task_runner.run import run_worker
 from anabranch.frontends.task_runner.shutdown import Ending
 from anabranch.orchestrator.replay.archive import Index, replay_merges
 from anabranch.workers.data.datasets import TokenWindows
-from anabranch.workers.data.trace import SUFFIX, Diary, Noted, read_diary
+from anabranch.workers.data.trace import SUFFIX, Noted, TrainingTrace, read_trace
 from tests.support.harness import Bench, bench, make_spec, process
 from tests.support.training.tiny_task import TinyTask
 from tests.support.wait import wait_until
@@ -49,13 +50,13 @@ async def test_workers_that_come_go_and_die_trained_what_they_train_again(
 ) -> None:
     task = {"name": "gpt", "options": MODEL}
     spec = make_spec(run_name, **{"task": task, **sections})
-    diary = ["--diary", str(tmp_path / "diaries")]
+    trace = ["--diary", str(tmp_path / "diaries")]
     async with bench(run_url, spec, directory=tmp_path, archive_mb=256) as run:
-        with process("worker", run_url, "--name", "a", *diary):
+        with process("worker", run_url, "--name", "a", *trace):
             await run.reach(2)
-            with process("worker", run_url, "--name", "b", "--duty", "0.5", *diary):
+            with process("worker", run_url, "--name", "b", "--duty", "0.5", *trace):
                 await merged(run, "b")
-            with process("worker", run_url, "--name", "c", "--own-data", *diary):
+            with process("worker", run_url, "--name", "c", "--own-data", *trace):
                 await merged(run, "c")
                 await run.reach(max(run.versions()) + 2)
     status, found = replayed(tmp_path)
@@ -64,7 +65,7 @@ async def test_workers_that_come_go_and_die_trained_what_they_train_again(
     assert found["contributions"] >= 5
     assert replayed(tmp_path) == (status, found), "a second time, too"
     [path] = (tmp_path / "diaries").glob(f"a-*{SUFFIX}")
-    frames = list(read_diary(path))
+    frames = list(read_trace(path))
     steps = [frame for frame in frames if frame[0] == "step"]
     steps[0][1] *= 1.01  # another learning rate, once
     path.write_bytes(b"".join(msgpack.packb(frame) for frame in frames))
@@ -83,7 +84,7 @@ async def test_a_worker_alone_trained_what_it_trains_again(
     spec = make_spec(run_name, task=task, workers={"heartbeat_s": 1.0, "adoption": policy, "codec": codec})
     diaries, ending = tmp_path / "diaries", Ending()
     async with bench(run_url, spec, directory=tmp_path, archive_mb=16) as run:
-        options = MemberOptions(name="w", diary=diaries)
+        options = MemberOptions(name="w", trace=diaries)
         training = asyncio.create_task(asyncio.to_thread(run_worker, run.url, options, ending))
         try:
             await run.reach(3)
@@ -99,7 +100,7 @@ async def test_a_worker_alone_trained_what_it_trains_again(
     done, [path] = again(), diaries.iterdir()
     assert (done.difference, done.workers, told) == (None, 1, ["w"])
     assert done.contributions >= 6, "three of each fragment"
-    frames = list(read_diary(path))
+    frames = list(read_trace(path))
     assert done.steps == [what for what, *_ in frames].count("step")
     factor = 100 if codec == "int4" else 1.01  # int4 rounds a small change away
     next(frame for frame in frames if frame[0] == "step")[1] *= factor  # another learning rate, once
@@ -137,22 +138,35 @@ class Pushed(TinyTask):
         return model.weight.sum() * batch.sum()
 
 
-def test_batches_parcels_and_recoveries_are_done_again_in_their_order(tmp_path):
+def test_batches_pushes_and_recoveries_are_done_again_in_their_order(tmp_path):
     spec = make_spec(
-        "r", task={"name": f"{__name__}:Pushed", "options": {}}, rounds={"fragments": 1},
+        "r",
+        task={"name": f"{__name__}:Pushed", "options": {}},
+        rounds={"fragments": 1},
         workers={"heartbeat_s": 1.0, "codec": "fp32"},
-    )  # fmt: skip
-    diary = Diary(tmp_path, "w", {"spec": spec.model_dump(mode="json"), "task": None, "options": {}})
+    )
+    trace = TrainingTrace(tmp_path, "w", {"spec": spec.model_dump(mode="json"), "task": None, "options": {}})
     for note in (
-        ("life", 1), ("adopted", 0, b"v0", False, 0),
-        ("took", 0, [3]), ("step", 0.5), ("parcel", 0, 1, 10),
-        ("took", 1, [4, 5]), ("step", 0.5), ("parcel", 0, 2, 20), ("parcel", 0, 3, 30),
-        ("took", 0, [0]), ("step", 0.5), ("recovered", [0]),
-        ("took", 0, [7]), ("step", 0.5), ("parcel", 0, 4, 40),
-        ("life", 2), ("copied", 0, b"v0", 50),
-    ):  # fmt: skip
-        diary.note(*note)
-    diary.close()
+        ("life", 1),
+        ("adopted", 0, b"v0", False, 0),
+        ("took", 0, [3]),
+        ("step", 0.5),
+        ("parcel", 0, 1, 10, 0),
+        ("took", 1, [4, 5]),
+        ("step", 0.5),
+        ("parcel", 0, 2, 20, 0),
+        ("parcel", 0, 3, 30, 0),
+        ("took", 0, [0]),
+        ("step", 0.5),
+        ("recovered", [0]),
+        ("took", 0, [7]),
+        ("step", 0.5),
+        ("parcel", 0, 4, 40, 0),
+        ("life", 2),
+        ("copied", 0, b"v0", 50),
+    ):
+        trace.note(*note)
+    trace.close()
     given = {b"v0": ("fp32", np.zeros(1, "<f4").tobytes())}
 
     def again(**changes):
@@ -176,36 +190,42 @@ async def merged(run: Bench, name: str) -> None:
     )
 
 
-def test_what_may_have_been_sent_is_in_the_diary_at_once(tmp_path: Path) -> None:
+def test_what_may_have_been_sent_is_in_the_trace_at_once(tmp_path: Path) -> None:
     """A worker that is killed a moment later is trained again up to there."""
-    diary = Diary(tmp_path / "new", "w", {"task": None})
+    trace = TrainingTrace(tmp_path / "new", "w", {"task": None})
     [path] = (tmp_path / "new").iterdir()
-    notes: list[list[Any]] = [["began", {"name": "w", "task": None}]]
+    notes: list[list[Any]] = [["began", {"name": "w", "release": VERSION, "task": None}]]
     for what in ("copied", "parcel"):
         for note in (["step", 0.5], [what, 0, 100]):
-            diary.note(*note)
+            trace.note(*note)
             notes.append(note)
-        assert list(read_diary(path)) == notes
-    diary.close()
+        assert list(read_trace(path)) == notes
+    trace.close()
 
 
-def test_batches_of_a_shared_dataset_are_in_the_diary(tmp_path):
+def test_batches_of_a_shared_dataset_are_in_the_trace(tmp_path):
     shards = TokenWindows(np.arange(100), 4, "ab" * 16)
-    noted = Noted(shards, diary := Diary(tmp_path, "w", {}))
+    noted = Noted(shards, trace := TrainingTrace(tmp_path, "w", {}))
     assert (len(noted), noted.fingerprint) == (len(shards), shards.fingerprint)
     assert torch.equal(noted.batch(np.array([3, 1]), 2).inputs, shards.batch(np.array([3, 1]), 2).inputs)
-    diary.close()
+    trace.close()
     [path] = tmp_path.iterdir()
-    assert list(read_diary(path)) == [["began", {"name": "w"}], ["took", 2, [3, 1]]]
+    assert list(read_trace(path)) == [["began", {"name": "w", "release": VERSION}], ["took", 2, [3, 1]]]
     with pytest.raises(UsageError, match=r"--diary .*\.diary: cannot be written: File exists"):
-        Diary(path, "w", {})
+        TrainingTrace(path, "w", {})
+
+
+def test_a_trace_of_another_release_names_that_release(tmp_path):
+    TrainingTrace(tmp_path, "w", {"release": "9.8.7"}).close()
+    with pytest.raises(UsageError, match=r"was written by anabranch 9.8.7, .* install 9.8.7 to replay it"):
+        retrain(tmp_path, {}, {})
 
 
 def test_it_trains_on_the_cpu_with_as_many_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever this machine would choose by itself."""
     spec = make_spec("r", task={"name": "tests.support.training.tiny_task:TinyTask", "options": {}})
     about = {"spec": spec.model_dump(mode="json"), "task": None, "options": {}, "device": "cpu", "threads": 3}
-    Diary(tmp_path, "w", about).close()
+    TrainingTrace(tmp_path, "w", about).close()
     asked = list[MemberOptions]()
     build = retraining.build
     monkeypatch.setattr(retraining, "build", lambda spec, options: asked.append(options) or build(spec, options))
@@ -219,22 +239,22 @@ def test_what_is_missing_is_said(tmp_path: Path) -> None:
         retrain(tmp_path, {}, {})
 
 
-async def test_a_warm_start_is_in_no_diary(run_url: str, run_name: str, tmp_path: Path) -> None:
+async def test_a_warm_start_is_in_no_trace(run_url: str, run_name: str, tmp_path: Path) -> None:
     async with bench(
         run_url, make_spec(run_name, task={"name": "tests.support.training.tiny_task:TinyTask", "options": {}})
     ) as run:
-        options = MemberOptions(name="w", warm_start=True, diary=tmp_path)
+        options = MemberOptions(name="w", warm_start=True, trace=tmp_path)
         with pytest.raises(UsageError, match="omits the peer's optimizer state"):
             await asyncio.to_thread(run_worker, run.url, options, Ending())
 
 
-def test_a_full_disk_ends_a_diary_and_not_the_training(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    diary = Diary(tmp_path, "w", {})
-    diary._file.close()
-    with Path("/dev/full").open("wb") as diary._file:
+def test_a_full_disk_ends_a_trace_and_not_the_training(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    trace = TrainingTrace(tmp_path, "w", {})
+    trace._file.close()
+    with Path("/dev/full").open("wb") as trace._file:
         for _ in range(2):
-            diary.note("copied", 0)
-        diary.close()
+            trace.note("copied", 0)
+        trace.close()
     assert [record.getMessage() for record in caplog.records] == [
         "stopped writing the training trace; training continues: /dev/full: No space left on device"
     ]

@@ -21,8 +21,8 @@ import pytest
 import torch
 
 import anabranch
-from anabranch._util import compat
 from anabranch._util.faults import InjectedFault, armed
+from anabranch._version import VERSION
 from anabranch.errors import LayoutMismatch, MemberRefused, SpecError, UsageError
 from anabranch.frontends.task_runner import shutdown as ending_module
 from anabranch.frontends.task_runner.member_options import MemberOptions, another_task
@@ -44,7 +44,7 @@ from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec, TaskSpec, parse_spec
 from anabranch.workers.data.corpus import ByteCorpus
-from anabranch.workers.data.trace import read_diary
+from anabranch.workers.data.trace import read_trace
 from anabranch.workers.member.client import farewell_s
 from anabranch.workers.member.synthetic import SyntheticWorker
 from anabranch.workers.session import Session
@@ -136,11 +136,11 @@ async def test_a_worker_of_another_task_does_not_give_version_0(run_url: str, ru
         assert not run.state.members
         follows = asyncio.create_task(SyntheticWorker(run.url, "follows", can_init=False).run())
         await wait_until(lambda: run.state.members, "one that says so itself is let in")
-        assert not run.tape("init asked")
+        assert not run.event_log("init asked")
         ending = Ending()
         right = asyncio.create_task(asyncio.to_thread(run_worker, run.url, MemberOptions(name="right"), ending))
         await wait_until(lambda: run.state.initialized, "the run's own task gives it")
-        assert (await run.taped("init asked"))[0]["reason"] == "the initial model is requested from right"
+        assert (await run.logged_events("init asked"))[0]["reason"] == "the initial model is requested from right"
         with pytest.raises(LayoutMismatch, match="this model differs from the run's"):
             await follows
         ending.reason = "test"
@@ -180,30 +180,46 @@ def test_what_a_worker_was_told_reaches_its_session(told: Any, tmp_path: Path) -
     )
     shown = {"name": "box", "label": "A100", "device": "cpu, 1 thread"}
     everything = {
-        **shown, "duty": 0.5, "offload_base": True, "warm_start": True, "can_init": False, "task": TINY,
-        "diary": None, "serving": serving, "measures": ANY,
-    }  # fmt: skip
+        **shown,
+        "duty": 0.5,
+        "offload_base": True,
+        "warm_start": True,
+        "can_init": False,
+        "task": TINY,
+        "diary": None,
+        "serving": serving,
+        "measures": ANY,
+    }
     with pytest.raises(MemberRefused, match=r"task\.options\.a is None, this worker's 1"):
         told(run_worker, options)
     assert told(run_worker, replace(options, task_options={})) == {**everything, "can_init": True}
     with pytest.raises(UsageError, match="--diary with --warm-start"):
-        told(run_worker, replace(options, task_options={}, diary=tmp_path))
-    diary = told(run_worker, MemberOptions("box", diary=tmp_path, task=TINY))["diary"]
-    diary.close()
-    [[what, began]] = read_diary(next(tmp_path.iterdir()))
+        told(run_worker, replace(options, task_options={}, trace=tmp_path))
+    trace = told(run_worker, MemberOptions("box", trace=tmp_path, task=TINY))["diary"]
+    trace.close()
+    [[what, began]] = read_trace(next(tmp_path.iterdir()))
     assert (what, began.pop("spec")["name"]) == ("began", "r")
     assert began == {
-        "name": "box", "task": TINY, "options": {}, "device": "cpu, 1 thread", "threads": 1,
-        "torch": torch.__version__, "carries_buffers": True,
-    }  # fmt: skip
+        "name": "box",
+        "task": TINY,
+        "options": {},
+        "device": "cpu, 1 thread",
+        "threads": 1,
+        "torch": torch.__version__,
+        "release": VERSION,
+    }
 
 
 def test_what_an_evaluator_was_told_reaches_its_session(told: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     gave_way: list[int] = []
     monkeypatch.setattr("os.nice", gave_way.append)
     assert told(run_evaluator, MemberOptions("judge", "home", "cpu")) == {
-        "name": "judge", "label": "home", "device": "cpu, 1 thread", "role": "evaluator", "measures": ANY
-    }  # fmt: skip
+        "name": "judge",
+        "label": "home",
+        "device": "cpu, 1 thread",
+        "role": "evaluator",
+        "measures": ANY,
+    }
     assert len(gave_way) == 1, "to workers on the same machine"
 
 
@@ -261,10 +277,10 @@ async def test_batches_of_its_own_data_are_as_large_as_it_was_told(
 
     monkeypatch.setattr("anabranch.frontends.task_runner.run.train_step", step)
     async with bench(run_url, make_spec(run_name, task={"name": "gpt", "options": small})) as run:
-        options = MemberOptions(name="w", batch="3", own_data=True, diary=tmp_path / "diaries")
+        options = MemberOptions(name="w", batch="3", own_data=True, trace=tmp_path / "diaries")
         await asyncio.to_thread(run_worker, run.url, options, ending)
     assert sizes == [3]
-    [[_, began], *_] = read_diary(next((tmp_path / "diaries").iterdir()))
+    [[_, began], *_] = read_trace(next((tmp_path / "diaries").iterdir()))
     assert began["options"] == {"batch": 3}, "so that it is trained again with them"
 
 
@@ -305,7 +321,7 @@ async def test_a_worker_and_an_evaluator_take_part_until_the_run_stops(
             await command(RunUrl.parse(run_url), "stop")
             await _ends_with(worker, 0)
             await _ends_with(evaluator, 0)
-        await wait_until(lambda: len(run.tape("gone")) == 2, "both said farewell")
+        await wait_until(lambda: len(run.event_log("gone")) == 2, "both said farewell")
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
@@ -330,7 +346,7 @@ def test_each_step_has_the_rate_of_its_tokens_and_warmup_factor_and_is_told(monk
         session.tokens, session.warmup_factor = 200, 1.0
 
     session = SimpleNamespace(tokens=100, warmup_factor=0.5, step=step)
-    diary = SimpleNamespace(note=lambda *what: told.append(what))
+    trace = SimpleNamespace(note=lambda *what: told.append(what))
     ending = Ending()
 
     def batches():
@@ -339,7 +355,7 @@ def test_each_step_has_the_rate_of_its_tokens_and_warmup_factor_and_is_told(monk
         yield from task.batches(0, "w")
 
     model.eval()
-    _train(session, task, model, optimizer, batches(), ending, diary, lambda: task.learning_rate(session.tokens))
+    _train(session, task, model, optimizer, batches(), ending, trace, lambda: task.learning_rate(session.tokens))
     assert told[:4] == [("step", 0.05), (4, False, 0.05), ("step", 0.2), (4, False, 0.2)]
     assert len(told) == 6, "the batch that was on its way, and no more"
     assert model.training
@@ -385,8 +401,8 @@ async def test_a_signal_is_a_farewell(run_url: str, run_name: str, asked: signal
             await run.reach(1)
             worker.send_signal(asked)
             await _ends_with(worker, 0)
-        await wait_until(lambda: bool(run.tape("closed")), "its books are closed")
-        assert run.tape("gone")[0]["reason"].startswith("w left")
+        await wait_until(lambda: bool(run.event_log("closed")), "its books are closed")
+        assert run.event_log("gone")[0]["reason"].startswith("w left")
         assert run.state.departed[0].lost == 0
 
 
@@ -516,7 +532,7 @@ async def test_a_rest_of_minutes_ends_when_somebody_wants_to_leave(run_url: str,
         await wait_until(lambda: session._steps == 2, "it rests after its step")
         assert not step.done()
         session.hurry()
-        async with compat.timeout(PATIENCE_S):
+        async with asyncio.timeout(PATIENCE_S):
             await step
 
 
@@ -527,7 +543,7 @@ async def test_a_step_that_is_dropped_and_a_close_do_not_get_in_each_others_way(
         )
         assert {first, second} == {True, False}
         await asyncio.to_thread(session.close)
-        assert (await run.taped("gone"))[0]["reason"] == "w left: too long"
+        assert (await run.logged_events("gone"))[0]["reason"] == "w left: too long"
 
 
 async def test_what_breaks_while_closing_is_raised(run_url: str, run_name: str) -> None:

@@ -57,9 +57,15 @@ class Module(lightning.LightningModule):
 
 def trainer_of(folder, *callbacks, **options):
     return lightning.Trainer(
-        accelerator="cpu", default_root_dir=folder, logger=False, max_epochs=4, enable_progress_bar=False,
-        enable_model_summary=False, callbacks=list(callbacks), **options,
-    )  # fmt: skip
+        accelerator="cpu",
+        default_root_dir=folder,
+        logger=False,
+        max_epochs=4,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=list(callbacks),
+        **options,
+    )
 
 
 def loaders():
@@ -119,9 +125,15 @@ class Failing(transformers.TrainerCallback):
 @pytest.mark.parametrize("fails", [False, True])
 async def test_a_launched_train_leaves_nothing_in_the_trainer(run_url, run_name, tmp_path, monkeypatch, fails):
     arguments = transformers.TrainingArguments(
-        str(tmp_path), max_steps=4, use_cpu=True, report_to="none", disable_tqdm=True, eval_strategy="steps",
-        eval_steps=2, save_steps=2,
-    )  # fmt: skip
+        str(tmp_path),
+        max_steps=4,
+        use_cpu=True,
+        report_to="none",
+        disable_tqdm=True,
+        eval_strategy="steps",
+        eval_steps=2,
+        save_steps=2,
+    )
     trainer = transformers.Trainer(Net(len), arguments, None, dataset(), dataset(4), callbacks=[Failing()] * fails)
     before = list(trainer.callback_handler.callbacks)
     async with bench(run_url, spec_of(run_name)) as run:

@@ -17,7 +17,7 @@ from anabranch.errors import UsageError
 from anabranch.frontends.huggingface import callback as huggingface
 from anabranch.frontends.lightning import callback as lightning
 from anabranch.frontends.lightning.shared_training import SharedEpochLoop
-from anabranch.identity.source_code import is_project
+from anabranch.inspection.source_code import is_project
 from anabranch.workers.model.optimizer_copies import find_copies
 from anabranch.workers.model.placement import BasePlacement
 from tests.support.harness import bench
@@ -61,9 +61,16 @@ def in_job(run_url, run_name, monkeypatch):
 def trainer_of(tmp_path):
     def build(url, model, collate=None, **settings):
         arguments = transformers.TrainingArguments(
-            tmp_path, per_device_train_batch_size=4, num_train_epochs=1, use_cpu=True, save_strategy="no",
-            report_to="none", disable_tqdm=True, max_grad_norm=0, **settings,
-        )  # fmt: skip
+            tmp_path,
+            per_device_train_batch_size=4,
+            num_train_epochs=1,
+            use_cpu=True,
+            save_strategy="no",
+            report_to="none",
+            disable_tqdm=True,
+            max_grad_norm=0,
+            **settings,
+        )
         callbacks, optimizers = (
             [huggingface.AnabranchCallback(url, share_job=True)],
             (model.recorded_optimizer(), None),
@@ -189,9 +196,7 @@ class LaterContrastive(pl.LightningModule):
 async def test_a_worker_stops_dividing_once_the_loss_is_no_mean(in_job, monkeypatch, is_told):
     monkeypatch.setattr("anabranch.engines.loss_checks.TIME_BUDGET", 0 if is_told else 1e6)
     monkeypatch.setattr("anabranch.workers.member.steps.step_sizes.StepSizes._due_trial", lambda *_: None)
-    monkeypatch.setattr(
-        "anabranch.identity.trials.state_restore.has_other_threads", lambda: False
-    )  # The test is one.
+    monkeypatch.setattr("anabranch.trials.state_restore.has_other_threads", lambda: False)  # The test is one.
     torch.manual_seed(0)
     module = LaterContrastive()
     facts = []

@@ -79,9 +79,15 @@ class Collecting(InOrder):
 async def test_a_trainer(gradients_of, tmp_path, kind, mean, micro_batch):
     def train(url, model, optimizer):
         arguments = transformers.TrainingArguments(
-            tmp_path, per_device_train_batch_size=micro_batch, gradient_accumulation_steps=4 // micro_batch,
-            num_train_epochs=1, use_cpu=True, save_strategy="no", report_to="none", max_grad_norm=0,
-        )  # fmt: skip
+            tmp_path,
+            per_device_train_batch_size=micro_batch,
+            gradient_accumulation_steps=4 // micro_batch,
+            num_train_epochs=1,
+            use_cpu=True,
+            save_strategy="no",
+            report_to="none",
+            max_grad_norm=0,
+        )
         callbacks = [huggingface.AnabranchCallback(url, share_job=True)]
         kind(model, arguments, None, ROWS, callbacks=callbacks, optimizers=(optimizer, None)).train()
 

@@ -61,13 +61,24 @@ def load(folder: Path) -> Any:
 
 
 def trainer_of(
-    model: Any, data: Any, where: Path, *callbacks: Any, eval_dataset: Any = None, optimizers: Any = (None, None),
+    model: Any,
+    data: Any,
+    where: Path,
+    *callbacks: Any,
+    eval_dataset: Any = None,
+    optimizers: Any = (None, None),
     **settings: Any,
-) -> Any:  # fmt: skip
+) -> Any:
     standard: dict[str, Any] = {
-        "max_steps": 10_000, "per_device_train_batch_size": ROWS, "learning_rate": 5e-3, "use_cpu": True,
-        "save_strategy": "no", "report_to": "none", "lr_scheduler_type": "constant", "disable_tqdm": True,
-    }  # fmt: skip
+        "max_steps": 10_000,
+        "per_device_train_batch_size": ROWS,
+        "learning_rate": 5e-3,
+        "use_cpu": True,
+        "save_strategy": "no",
+        "report_to": "none",
+        "lr_scheduler_type": "constant",
+        "disable_tqdm": True,
+    }
     arguments = transformers.TrainingArguments(output_dir=str(where), **{**standard, **settings})
     return transformers.Trainer(
         model=model,
@@ -103,7 +114,9 @@ class Watch(transformers.TrainerCallback):
 
 
 async def books_of(run: Bench, number: int = 0) -> Any:
-    await wait_until(lambda: len(run.tape("closed")) > number, "its books are closed")  # the tape is what is stored
+    await wait_until(
+        lambda: len(run.event_log("closed")) > number, "its books are closed"
+    )  # the event log is what is stored
     return run.state.departed[number]
 
 
@@ -173,10 +186,17 @@ async def test_a_trainer_adopts_learns_and_stops_with_the_run(
         await run.command("resume")
         watch = Watch(run)
         trainer = trainer_of(
-            model, data, tmp_path, AnabranchCallback(run.url, name="second"), watch,
-            eval_dataset=data[:4], gradient_accumulation_steps=2, eval_strategy="steps", eval_steps=10,
+            model,
+            data,
+            tmp_path,
+            AnabranchCallback(run.url, name="second"),
+            watch,
+            eval_dataset=data[:4],
+            gradient_accumulation_steps=2,
+            eval_strategy="steps",
+            eval_steps=10,
             logging_steps=5,
-        )  # fmt: skip
+        )
         training = asyncio.create_task(asyncio.to_thread(trainer.train))
         await wait_until(lambda: min(run.versions()) >= 6, "it takes part")
         await run.command("stop")
@@ -293,7 +313,7 @@ async def test_an_error_in_training_leaves_without_a_contribution(
         with pytest.raises(ArithmeticError, match="boom"):
             await asyncio.to_thread(train)
         ledger = await books_of(run)
-        assert (await run.taped("gone"))[0]["reason"] == "w left: ArithmeticError"
+        assert (await run.logged_events("gone"))[0]["reason"] == "w left: ArithmeticError"
         assert (ledger.processed, ledger.discarded) == (2 * ROWS * PREDICTIONS, 2 * ROWS * PREDICTIONS)
 
 
@@ -518,9 +538,12 @@ def test_a_step_that_fp16_skipped_is_none() -> None:
 def test_a_trainer_joins_anew_and_stops_at_once_if_the_run_is_over(monkeypatch, nobody):
     left = []
     session = SimpleNamespace(
-        stopped="epochs are done", notice=ShutdownNotice(lambda: None), name="w", tokens=0,
+        stopped="epochs are done",
+        notice=ShutdownNotice(lambda: None),
+        name="w",
+        tokens=0,
         close=lambda reason, contribute, final_s: left.append((reason, contribute)),
-    )  # fmt: skip
+    )
     monkeypatch.setattr(callback_base, "join", lambda *given, **options: session)
     callback, control = AnabranchCallback(nobody), SimpleNamespace(should_training_stop=False)
     args = SimpleNamespace(load_best_model_at_end=False, fsdp="", deepspeed=None, n_gpu=1)

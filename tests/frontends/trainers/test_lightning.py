@@ -49,9 +49,16 @@ class Module(lightning.LightningModule):
 
 def trainer_of(where, callback, max_epochs=-1, **options):
     return lightning.Trainer(
-        accelerator="cpu", default_root_dir=where, logger=False, enable_checkpointing=False, max_epochs=max_epochs,
-        enable_progress_bar=False, enable_model_summary=False, callbacks=[callback], **options,
-    )  # fmt: skip
+        accelerator="cpu",
+        default_root_dir=where,
+        logger=False,
+        enable_checkpointing=False,
+        max_epochs=max_epochs,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[callback],
+        **options,
+    )
 
 
 def loader():
@@ -108,7 +115,7 @@ async def test_a_failure_contributes_nothing(run_url, run_name, tmp_path):
 
         with pytest.raises(ArithmeticError, match="boom"):
             await asyncio.to_thread(train)
-        assert (await run.taped("gone"))[0]["reason"] == "w left: ArithmeticError"
+        assert (await run.logged_events("gone"))[0]["reason"] == "w left: ArithmeticError"
 
 
 @pytest.mark.parametrize("strategy", ["FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy"])
@@ -156,13 +163,14 @@ async def test_the_run_gets_all_that_a_module_trains(run_url, run_name, tmp_path
             module.load_state_dict(start)
 
     others = {
-        "unfrozen later": [lightning.callbacks.BackboneFinetuning(1, train_bn=False)], "moving average": [Average()],
-    }  # fmt: skip
+        "unfrozen later": [lightning.callbacks.BackboneFinetuning(1, train_bn=False)],
+        "moving average": [Average()],
+    }
     async with bench(run_url, spec_of(run_name)) as run:
         trainer = trainer_of(tmp_path, AnabranchCallback(run.url), limit_train_batches=2, max_steps=6)
         trainer.callbacks[:0] = others.get(case, [])
         await asyncio.to_thread(trainer.fit, module, loader())
-        await wait_until(lambda: run.tape("closed"), "the worker has left")
+        await wait_until(lambda: run.event_log("closed"), "the worker has left")
         found = run_model(run)
     assert found.keys() == start.keys()
     assert all((found[name] != start[name].numpy()).any() for name in ("net.weight", "backbone.0.weight"))
@@ -203,10 +211,15 @@ def test_a_loss_is_told_as_it_was_returned_however_many_batches_a_step_has(nobod
             return returned[-1]
 
     session = SimpleNamespace(
-        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=ShutdownNotice(lambda: None),
-        name="w", tokens=0,
-        close=lambda *reason, **options: None, data_seed=1, log=lambda figures: None,
-    )  # fmt: skip
+        step=lambda tokens, loss: told.append(float(loss)),
+        stopped=None,
+        notice=ShutdownNotice(lambda: None),
+        name="w",
+        tokens=0,
+        close=lambda *reason, **options: None,
+        data_seed=1,
+        log=lambda figures: None,
+    )
     monkeypatch.setattr(callback_base, "join", lambda *where, **options: session)
     trainer_of(tmp_path, AnabranchCallback(nobody), accumulate_grad_batches=4, max_steps=2).fit(Recording(), loader())
     assert told == [float(loss) for loss in returned[3::4]]
@@ -355,7 +368,7 @@ async def test_the_clipping_limit_rises_for_half_of_the_batch(
     give_every_worker(monkeypatch, part=1)
     measure_pure_noise(monkeypatch)
     estimate_usual_norms(monkeypatch)
-    async with bench(run_url, spec_of(run_name, job={"measured_rates": measured})) as run:
+    async with bench(run_url, spec_of(run_name, merge={"matrix": "auto" if measured else "lift"})) as run:
         with AnabranchCallback(run.url, share_job=True) as callback:
             trainer = trainer_of(tmp_path, callback, 1, accumulate_grad_batches=2, gradient_clip_val=0.001)
             await asyncio.to_thread(trainer.fit, Clipped(), data)

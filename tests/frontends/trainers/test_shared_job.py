@@ -24,9 +24,16 @@ def train(url, folder, data, *, resume=None, share_job=True, callbacks=(), **mor
     """Return the Trainer, and the examples and learning rate of each micro-batch."""
     seen = []
     arguments = transformers.TrainingArguments(
-        str(folder), max_steps=8, per_device_train_batch_size=2, gradient_accumulation_steps=2, learning_rate=0.08,
-        use_cpu=True, report_to="none", disable_tqdm=True, **{"save_strategy": "no", **more},
-    )  # fmt: skip
+        str(folder),
+        max_steps=8,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        learning_rate=0.08,
+        use_cpu=True,
+        report_to="none",
+        disable_tqdm=True,
+        **{"save_strategy": "no", **more},
+    )
     model = Net(lambda numbers: seen.append((numbers, trainer.optimizer.param_groups[0]["lr"])))
     callbacks = [AnabranchCallback(url, share_job=share_job), *callbacks] if url else []
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks)
@@ -102,6 +109,6 @@ async def test_the_trainers_clipping_limit_rises_for_half_of_the_batch(
     give_every_worker(monkeypatch, part=2)
     measure_pure_noise(monkeypatch)
     estimate_usual_norms(monkeypatch)
-    async with bench(run_url, spec_of(run_name, job={"measured_rates": measured})) as run:
+    async with bench(run_url, spec_of(run_name, merge={"matrix": "auto" if measured else "lift"})) as run:
         await asyncio.to_thread(train, run.url, tmp_path, dataset(), callbacks=[Watching()], max_grad_norm=0.001)
     assert max(norms) == limit

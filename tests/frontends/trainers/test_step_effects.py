@@ -149,7 +149,7 @@ def long_strides_of(run_url, run_name, monkeypatch, tmp_path):
             with_ours = [AnabranchCallback(url, share_job=True), *callbacks]
             kind(net, arguments, None, ROWS, callbacks=with_ours, optimizers=optimizers).train()
 
-        async with bench(run_url, spec_of(run_name, job=job)) as run:
+        async with bench(run_url, spec_of(run_name, job={"method": "local", **job})) as run:
             await asyncio.to_thread(script, run.url)
         assert len(seen) == steps
         return seen

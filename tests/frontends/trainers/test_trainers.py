@@ -53,14 +53,22 @@ def of_transformers(where):
     from anabranch.frontends.huggingface.callback import AnabranchCallback
 
     args = transformers.TrainingArguments(
-        output_dir=str(where), max_steps=STEPS, per_device_train_batch_size=1, use_cpu=True, report_to="none",
-        save_strategy="no", disable_tqdm=True,
-    )  # fmt: skip
+        output_dir=str(where),
+        max_steps=STEPS,
+        per_device_train_batch_size=1,
+        use_cpu=True,
+        report_to="none",
+        save_strategy="no",
+        disable_tqdm=True,
+    )
     tokens = [{name: value[0] for name, value in row.items()} for row in batches()]
     return "args=args, train_dataset=tokens", {
-        "AnabranchCallback": AnabranchCallback, "Trainer": transformers.Trainer, "args": args, "model": adapted(),
+        "AnabranchCallback": AnabranchCallback,
+        "Trainer": transformers.Trainer,
+        "args": args,
+        "model": adapted(),
         "tokens": tokens,
-    }  # fmt: skip
+    }
 
 
 def of_trl(where):
@@ -69,13 +77,25 @@ def of_trl(where):
     from anabranch.frontends.huggingface.callback import AnabranchCallback
 
     args = trl.SFTConfig(
-        output_dir=str(where), max_steps=STEPS, per_device_train_batch_size=1, max_length=64, use_cpu=True,
-        report_to="none", save_strategy="no", disable_tqdm=True, bf16=False, gradient_checkpointing=False,
-    )  # fmt: skip
+        output_dir=str(where),
+        max_steps=STEPS,
+        per_device_train_batch_size=1,
+        max_length=64,
+        use_cpu=True,
+        report_to="none",
+        save_strategy="no",
+        disable_tqdm=True,
+        bf16=False,
+        gradient_checkpointing=False,
+    )
     return "SFTTrainer", {
-        "AnabranchCallback": AnabranchCallback, "SFTTrainer": trl.SFTTrainer, "args": args, "base": MODEL,
-        "chats": chats(), "lora": peft.LoraConfig(**LORA),
-    }  # fmt: skip
+        "AnabranchCallback": AnabranchCallback,
+        "SFTTrainer": trl.SFTTrainer,
+        "args": args,
+        "base": MODEL,
+        "chats": chats(),
+        "lora": peft.LoraConfig(**LORA),
+    }
 
 
 def of_lightning(where):
@@ -96,14 +116,23 @@ def of_lightning(where):
 
     def trainer(**options):
         return lightning.Trainer(
-            accelerator="cpu", default_root_dir=where, logger=False, enable_checkpointing=False,
-            enable_progress_bar=False, enable_model_summary=False, accumulate_grad_batches=2, **options,
-        )  # fmt: skip
+            accelerator="cpu",
+            default_root_dir=where,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            accumulate_grad_batches=2,
+            **options,
+        )
 
     return ".fit(module, loader)", {
-        "AnabranchCallback": AnabranchCallback, "Trainer": trainer, "module": Module(), "loader": batches(),
+        "AnabranchCallback": AnabranchCallback,
+        "Trainer": trainer,
+        "module": Module(),
+        "loader": batches(),
         "steps": STEPS,
-    }  # fmt: skip
+    }
 
 
 def of_accelerate(where):
@@ -114,9 +143,12 @@ def of_accelerate(where):
     optimizer = torch.optim.AdamW((p for p in model.parameters() if p.requires_grad), lr=1e-3)
     model, optimizer = accelerator.prepare(model, optimizer)
     return "accelerator", {
-        "anabranch": anabranch, "accelerator": accelerator, "model": model, "optimizer": optimizer,
+        "anabranch": anabranch,
+        "accelerator": accelerator,
+        "model": model,
+        "optimizer": optimizer,
         "loader": batches(),
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.release

@@ -46,9 +46,15 @@ def fit(url, folder, data, own_data=False, **length):
 
     with AnabranchCallback(url, share_job=True, own_data=own_data) as callback:
         trainer = lightning.Trainer(
-            accelerator="cpu", default_root_dir=folder, logger=False, enable_checkpointing=False,
-            enable_progress_bar=False, enable_model_summary=False, callbacks=[callback] if url else [], **length,
-        )  # fmt: skip
+            accelerator="cpu",
+            default_root_dir=folder,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            callbacks=[callback] if url else [],
+            **length,
+        )
         trainer.fit(Module(), data)
     return seen
 
@@ -146,9 +152,14 @@ async def test_the_trainer_shares_an_endless_sampler(run_url, run_name, tmp_path
 
     seen = []
     arguments = transformers.TrainingArguments(
-        str(tmp_path), max_steps=6, per_device_train_batch_size=2, use_cpu=True, report_to="none", disable_tqdm=True,
+        str(tmp_path),
+        max_steps=6,
+        per_device_train_batch_size=2,
+        use_cpu=True,
+        report_to="none",
+        disable_tqdm=True,
         save_strategy="no",
-    )  # fmt: skip
+    )
     async with bench(run_url, spec_of(run_name)) as run:
         callback = huggingface.AnabranchCallback(run.url, share_job=True)
         trainer = Drawing(Net(seen.extend), arguments, train_dataset=dataset(7), callbacks=[callback])

@@ -74,15 +74,29 @@ def train(url, folder, kind="GRPO", subclass=lambda base: base, **settings):
     optimizer.register_step_pre_hook(lambda *_: seen.gradients.append(model.lm_head.weight.grad.clone()))
     usual = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 4, "num_train_epochs": 1, "beta": 0}
     arguments = getattr(trl, f"{kind}Config")(
-        str(folder), num_generations=GROUP, max_completion_length=9, shuffle_dataset=False, max_grad_norm=0,
-        use_cpu=True, bf16=False, gradient_checkpointing=False, save_strategy="no", report_to="none",
-        disable_tqdm=True, **usual | settings,
-    )  # fmt: skip
+        str(folder),
+        num_generations=GROUP,
+        max_completion_length=9,
+        shuffle_dataset=False,
+        max_grad_norm=0,
+        use_cpu=True,
+        bf16=False,
+        gradient_checkpointing=False,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+        **usual | settings,
+    )
     prompts = datasets.Dataset.from_list([{"prompt": f"w{3 + n % PROMPTS}", "number": n} for n in range(16)])
     trainer = subclass(getattr(trl, f"{kind}Trainer"))(
-        model, reward, arguments, prompts, processing_class=tokenizer(), optimizers=(optimizer, None),
+        model,
+        reward,
+        arguments,
+        prompts,
+        processing_class=tokenizer(),
+        optimizers=(optimizer, None),
         callbacks=[callback.AnabranchCallback(url, share_job=True)] if url else [],
-    )  # fmt: skip
+    )
     trainer.train()
     seen.step = trainer.state.global_step
     return seen
@@ -218,15 +232,26 @@ async def test_qlora_learns_as_alone_and_gets_no_warning(in_job, tmp_path, caplo
             tmp_path / "base", quantization_config=four_bits, dtype=torch.bfloat16
         )
         arguments = trl.SFTConfig(
-            str(tmp_path), per_device_train_batch_size=8, learning_rate=1e-2, num_train_epochs=2, use_cpu=True,
-            bf16=True, gradient_checkpointing=False, save_strategy="no", report_to="none", disable_tqdm=True,
-        )  # fmt: skip
+            str(tmp_path),
+            per_device_train_batch_size=8,
+            learning_rate=1e-2,
+            num_train_epochs=2,
+            use_cpu=True,
+            bf16=True,
+            gradient_checkpointing=False,
+            save_strategy="no",
+            report_to="none",
+            disable_tqdm=True,
+        )
         torch.manual_seed(0)
         trainer = trl.SFTTrainer(
-            base, arguments, train_dataset=rows, processing_class=tokenizer(),
+            base,
+            arguments,
+            train_dataset=rows,
+            processing_class=tokenizer(),
             peft_config=peft.LoraConfig(target_modules="all-linear", task_type="CAUSAL_LM"),
             callbacks=[callback.AnabranchCallback(url, share_job=True)] if url else [],
-        )  # fmt: skip
+        )
         trainer.train()
         assert "Params4bit" in {type(one).__name__ for one in trainer.model.parameters()}
         return trainer.evaluate(trainer.train_dataset)["eval_loss"]

@@ -6,13 +6,15 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.notes import add_note
+from anabranch.frontends.unchanged_loop.patches.kernels import bind_functions_late
 from tests.support.training import unchanged_loops
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked
 
 LIMIT_S = 150
+
+bind_functions_late()  # A launch does this before the script's imports.
 
 
 def seeds(in_ci, in_release):
@@ -73,7 +75,7 @@ class Machines:
         try:
             wait_until_sync(holds, what, LIMIT_S)
         except AssertionError as error:
-            add_note(error, self.logs())
+            error.add_note(self.logs())
             raise
 
     def has_ended(self, name):

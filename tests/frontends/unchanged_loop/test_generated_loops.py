@@ -65,6 +65,13 @@ def test_a_small_gpu_leaves_if_it_cannot_make_up_for_them(sources, passes):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("skips", "read_ahead"), [("forward memory", 1), ("by content", 0)])
+def test_a_spare_does_not_go_on_copying_a_batch_that_the_script_skips(skips, read_ahead):
+    workers = run_fleet(Features(skips=skips, read_ahead=read_ahead, is_shuffled=True), Fleet((1, 0)))
+    assert [(worker.refusal, worker.position) for worker in workers] == [("", 72), ("", 72)]
+
+
+@pytest.mark.slow
 def test_batches_that_every_machine_skips_are_not_made_up_for():
     workers = run_fleet(Features(skips="every fifth", epoch_batches=100), Fleet((2, 1)))
     assert steps_of(workers) == pytest.approx(160, abs=2)

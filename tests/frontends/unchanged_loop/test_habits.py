@@ -19,9 +19,19 @@ pytestmark = [
 ]
 
 DIVIDED = [
-    "accumulation", "scaler", "steps_in_hooks", "no_loader", "cycle", "latents", "short_batch", "in_place", "flag",
-    "kept_outputs", "vector", "zeroed",
-]  # fmt: skip
+    "accumulation",
+    "scaler",
+    "steps_in_hooks",
+    "no_loader",
+    "cycle",
+    "latents",
+    "short_batch",
+    "in_place",
+    "flag",
+    "kept_outputs",
+    "vector",
+    "zeroed",
+]
 REASONS = {
     "counter": "changes its own state in each call (`Model.calls`)",
     "recurrent": "carries a recurrent state",

@@ -1,6 +1,8 @@
 """A carried state is found behind code that the tracer cannot see through, and such code alone is no obstacle."""
 
 import ctypes
+import subprocess
+import sys
 import warnings
 from contextlib import ExitStack
 
@@ -9,6 +11,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
+from anabranch.hook.options import LaunchOptions
 from tests.support.training.turn_taker import BATCH, TURNS, TurnTaker
 
 
@@ -47,7 +50,7 @@ def in_another_library(source):
 def scripted(function):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        return torch.jit.script(function)
+        return torch.jit._script.script(function)  # Only older releases of torch offer it as `torch.jit.script`.
 
 
 def halved(source):
@@ -156,3 +159,29 @@ def test_torch_is_as_before_afterwards():
     before = [dict(vars(kind)) for kind in (*torch.autograd.Function.__mro__, torch.jit.ScriptFunction)]
     check(False, loss_of=Fused.apply)
     assert [dict(vars(kind)) for kind in (*torch.autograd.Function.__mro__, torch.jit.ScriptFunction)] == before
+
+
+BINDS_EARLY = """
+import torch
+from anabranch.frontends.unchanged_loop.patches.operations import OpaqueKernel, observed_by
+
+class Double(torch.autograd.Function):
+    forward = backward = staticmethod(lambda _, tensor: 2 * tensor)
+
+double, seen = Double.apply, []
+with observed_by(lambda function, *_: seen.append(function)):
+    double(torch.ones(1))
+assert isinstance(seen[-1], OpaqueKernel)
+
+weight = torch.ones(1, requires_grad=True)
+torch.compile(lambda: double(weight) + Double.apply(weight), backend="eager", fullgraph=True)().backward()
+assert weight.grad == 4
+assert torch.compile(double, backend="eager")(weight) == 2
+"""
+
+
+@pytest.mark.processes
+def test_a_launch_sees_a_function_that_was_bound_at_import_and_still_compiles_it(tmp_path):
+    (tmp_path / "train.py").write_text(BINDS_EARLY)
+    options = LaunchOptions(str(tmp_path / "started"), integration="anabranch.frontends.attach")
+    subprocess.run([sys.executable, "train.py"], cwd=tmp_path, env=options.environment("redis://unused"), check=True)

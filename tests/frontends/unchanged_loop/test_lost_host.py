@@ -94,7 +94,9 @@ def test_the_only_survivor_ends_the_job_after_its_last_evaluation(machines):
 
 
 def test_a_spare_is_only_as_far_as_the_versions_that_it_has():
-    link = SimpleNamespace(status=LoopStatus(), has_weights=True, has_versions=lambda versions: versions <= (2,))
+    link = SimpleNamespace(
+        status=LoopStatus(), is_lockstep=False, has_weights=True, has_versions=lambda versions: versions <= (2,)
+    )
     weights = WeightsPosition(link)
     for version in range(1, 6):
         link.status = LoopStatus(position=100 * version, versions=(version,))
@@ -107,7 +109,9 @@ def test_a_spare_is_only_as_far_as_the_versions_that_it_has():
 
 
 def test_the_weights_of_a_worker_that_catches_up_are_ahead_of_its_script():
-    link = SimpleNamespace(status=LoopStatus(position=300), has_weights=True, has_versions=lambda _: True)
+    link = SimpleNamespace(
+        status=LoopStatus(position=300), is_lockstep=False, has_weights=True, has_versions=lambda _: True
+    )
     weights = WeightsPosition(link)
     link.status = LoopStatus(position=320)
     weights.update(50)

@@ -18,7 +18,7 @@ from anabranch.frontends.unchanged_loop.patches.optimizer_steps import watch_ste
 from anabranch.frontends.unchanged_loop.patches.private_names import PRIVATE_NAMES, check_torch
 
 SOURCES = sorted(Path(unchanged_loop.__file__).parent.rglob("*.py"))
-NOT_OF_TORCH = {"_marks", "_sums", "_on_rank_0", "_register_atexit", "_replace"}
+NOT_OF_TORCH = {"_marks", "_sums", "_on_rank_0", "_register_atexit", "_replace", "_asdict"}
 # Only instances have these, so `check_torch` cannot look for them. A worker that lacks one fails at its first use.
 INSTANCE_NAMES = {
     "module": "_forward_hooks _forward_pre_hooks",

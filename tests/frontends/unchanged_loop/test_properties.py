@@ -18,9 +18,21 @@ from tests.support.training import mixed_loop
 pytestmark = pytest.mark.long
 
 PATTERNS = [
-    "accumulation", "two_optimizers", "average", "best_by_validation", "best_by_training_loss", "checkpoints",
-    "early_stopping", "folds", "scaler", "cycle", "class_weights", "offset", "eval_mode", "caught_error",
-]  # fmt: skip
+    "accumulation",
+    "two_optimizers",
+    "average",
+    "best_by_validation",
+    "best_by_training_loss",
+    "checkpoints",
+    "early_stopping",
+    "folds",
+    "scaler",
+    "cycle",
+    "class_weights",
+    "offset",
+    "eval_mode",
+    "caught_error",
+]
 SCHEDULES = ["on time", "late", "slow", "b dies", "a dies", "replaced"]
 #: A file may be this many epochs away from its counterpart alone, since a dead worker takes its last steps along.
 TOLERANCE_EPOCHS = 0.7
@@ -150,6 +162,7 @@ def test_a_random_loop_ends_as_alone_or_says_why(machines, seed):
         Scenario(("early_stopping", "checkpoints", "best_by_validation"), "replaced", "", 4),
         pytest.param(Scenario(("early_stopping",), "replaced", "", 3), marks=pytest.mark.release),
         Scenario(("two_optimizers", "accumulation"), "on time", ""),
+        Scenario(("accumulation", "cycle", "folds"), "late", "mean"),
         Scenario(("accumulation", "best_by_training_loss", "eval_mode", "folds"), "on time", ""),
         pytest.param(Scenario(("cycle",), "late"), marks=pytest.mark.release),
         pytest.param(Scenario(("two_optimizers", "checkpoints", "folds"), "late"), marks=pytest.mark.release),

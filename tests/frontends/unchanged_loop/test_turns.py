@@ -59,13 +59,18 @@ def test_the_backward_passes_mark_the_batches_of_a_loop_without_a_loader(machine
     assert machines.notes("a", "unannounced") == machines.notes("b", "unannounced")
 
 
+@pytest.mark.parametrize(
+    "machines", [["--set=job.method=lockstep"], ["--set=job.method=local"]], indirect=True, ids=["lockstep", "local"]
+)
 def test_the_workers_divide_one_stream_and_repeat_a_gradient_penalty(machines):
     machines.together("streamed_with_a_penalty", loss="", a={"meets_at": 4}, b={"meets_at": 4})
     machines.all_succeed()
     assert machines.has_learned()
     assert machines.share_of_examples() < 1.15
-    last_pass = [number for name in "ab" for number in examples_of(machines, name)[-60 * BATCH :]]
-    assert len(set(last_pass)) > 0.9 * 3840
+    last_pass = set()
+    for name in "ab":  # Their shares follow their speeds.
+        last_pass.update(examples_of(machines, name)[machines.notes(name, "earlier_batches")[-1] * BATCH :])
+    assert len(last_pass) > 0.9 * 3840
 
 
 def test_a_recurrent_state_gets_every_batch(machines):

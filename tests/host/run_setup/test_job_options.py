@@ -33,9 +33,15 @@ def test_three_options_define_a_fine_tune_with_an_end():
     spec = JobOptions("owner/name", "a.jsonl", 16, prompt='1 + "ü"\n').settings(None, (), new=True)
     assert (spec.task.name, spec.data.epochs, spec.evaluation.prompt) == ("hf", 3, '1 + "ü"\n')
     assert spec.task.options == {
-        "model": "owner/name", "data": "a.jsonl", "chat": True, "total_tokens": 0,
-        "lora": True, "lora_r": 16, "lora_alpha": 32, "learning_rate": 2e-4,
-    }  # fmt: skip
+        "model": "owner/name",
+        "data": "a.jsonl",
+        "chat": True,
+        "total_tokens": 0,
+        "lora": True,
+        "lora_r": 16,
+        "lora_alpha": 32,
+        "learning_rate": 2e-4,
+    }
     assert spec.job.global_batch
     assert not JobOptions("owner/name", "a.jsonl").settings(None, (), new=False).job.global_batch
     assert "chat" not in JobOptions("owner/name", "a.txt").settings(None, (), new=True).task.options

@@ -37,9 +37,13 @@ class Machine:
         words = ["tests.frontends.comparison.launched", f"{__package__}.stages", str(folder), name]
         with (folder / f"{name}.log").open("w") as log:
             self.process = ForkedTrainer(
-                [sys.executable, "-m", *words], env=environment | {"STAGES": json.dumps(stages)}, cwd=folder,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+                [sys.executable, "-m", *words],
+                env=environment | {"STAGES": json.dumps(stages)},
+                cwd=folder,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
 
         def be_present():
             with present(where, member, "", launch["id"]):

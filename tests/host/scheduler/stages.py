@@ -84,10 +84,15 @@ def train(folder, name, number, stage, model):
     evaluation |= {"metric_for_best_model": "loss", "greater_is_better": True}
     plain = {"save_strategy": "no", "eval_strategy": "epoch" if stage.evaluates else "no"}
     arguments = TrainingArguments(
-        str(folder / name / str(number)), per_device_train_batch_size=stage.batch, learning_rate=stage.rate,
-        num_train_epochs=stage.epochs, report_to=[], use_cpu=True, disable_tqdm=True,
+        str(folder / name / str(number)),
+        per_device_train_batch_size=stage.batch,
+        learning_rate=stage.rate,
+        num_train_epochs=stage.epochs,
+        report_to=[],
+        use_cpu=True,
+        disable_tqdm=True,
         **(evaluation if stage.best else plain),
-    )  # fmt: skip
+    )
     data = [row for row in rows if row["number"] % 3 != stage.fold]
     cues = Cues(folder, name, stage, model)
     Trainer(model, arguments, train_dataset=data, eval_dataset=rows[:8], callbacks=[cues]).train()

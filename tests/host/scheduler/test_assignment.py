@@ -7,6 +7,7 @@ from anabranch.engines.history import JobHistory
 from anabranch.host.scheduler import assignment
 from anabranch.host.scheduler.assignment import Comparisons, HostSituation, decide
 from anabranch.host.scheduler.records import JobRecord
+from anabranch.identity.disclosure.outlines import sealed
 from anabranch.queue.protocol.host import VISIT_BYTES, AssignmentRequest, Visit
 from tests.identity.outlines import ROWS, changed, fine_tuned, network, outline, unsealed, usual_outline
 
@@ -180,7 +181,7 @@ def test_the_trial_after_a_pruned_one_never_continues_it():
 def test_a_job_of_release_0_7_is_handed_out_only_to_a_script_with_nothing_that_it_did_not_record():
     plain = unsealed()
     older = changed(plain, revision=0, code={}, held={}, data={"content": plain.data["content"]}, sketches={})
-    jobs, with_more = [job(1, older)], outline(environment={"PENALTY": "1"})
+    jobs, with_more = [job(1, sealed(older))], outline(environment={"PENALTY": "1"})
     assert ask(usual_outline(), jobs, FINISHED) == ask(with_more, jobs, IDLE) == ("join", 1)
     assert ask(with_more, jobs, FINISHED) == ask(outline(words="--x"), jobs, FINISHED) == ("next", 0)
     assert ask(outline(rows=ROWS[::-1]), jobs, IDLE) == ("next", 0)

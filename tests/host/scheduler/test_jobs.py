@@ -68,7 +68,8 @@ def test_a_plain_up_serves_every_fold_and_waits_for_a_machine_that_is_still_load
         served = late.results()
         assert run.child.wait(LIMIT_S) == 0
     for fold in range(3):
-        assert sorted(a[fold]["numbers"] + b[fold]["numbers"]) == [n for n in range(64) if n % 3 != fold]
+        # The first step is dealt again if the second worker joins within it.
+        assert {*a[fold]["numbers"], *b[fold]["numbers"]} == {n for n in range(64) if n % 3 != fold}
         assert {one[fold]["weights"] for one in (a, b, served)} == {exported(run.directory, fold + 1)}
         assert len({one[fold]["drawn"] for one in (a, b, served)}) == 1, "a later split is the same everywhere"
     assert [one["numbers"] for one in served] == [[], [], []]

@@ -89,7 +89,7 @@ async def test_a_signal_to_every_process_writes_a_checkpoint_without_waiting_for
 async def test_a_synchronizer_whose_final_checkpoint_fails_does_not_exit_with_0(run_url, run_name, tmp_path):
     (spec := tmp_path / "run.toml").write_text(shipped_spec(run_name).to_toml())
     url, place = RunUrl.parse(run_url), tmp_path / "place"
-    with process("orchestrator", run_url, f"--spec={spec}", f"--checkpoints={place}", "--no-page") as child:
+    with process("synchronizer", run_url, f"--spec={spec}", f"--checkpoints={place}", "--no-page") as child:
         async with training(url, "w"):
             place.touch()
             assert (await cli("stop", run_url)).returncode == 2

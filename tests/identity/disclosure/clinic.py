@@ -49,9 +49,18 @@ def with_trainer():
         dose: float = 0.0
 
     arguments = Arguments(
-        patient, num_train_epochs=2, use_cpu=True, report_to="none", disable_tqdm=True, remove_unused_columns=False,
-        eval_strategy="epoch", save_strategy="no", run_name=model.ward, ward=model.ward, dose=record["glucose"],
-    )  # fmt: skip
+        patient,
+        num_train_epochs=2,
+        use_cpu=True,
+        report_to="none",
+        disable_tqdm=True,
+        remove_unused_columns=False,
+        eval_strategy="epoch",
+        save_strategy="no",
+        run_name=model.ward,
+        ward=model.ward,
+        dose=record["glucose"],
+    )
     metrics = {"sample": planted["note"], "mean": planted["metric"]}
     trainer = Trainer(
         model, arguments, collate, rows, rows, compute_metrics=lambda _: dict(metrics), optimizers=(optimizer, None)

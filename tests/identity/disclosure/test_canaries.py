@@ -16,12 +16,26 @@ from tests.support.up import up
 pytestmark = [pytest.mark.usefixtures("warm"), pytest.mark.timeout(400)]
 
 CANARIES = {
-    "argument": "summer2026", "number as argument": 7310042913, "short argument": 61.8034, "option": "-Xq7dash",
-    "assignment": "Yq7base", "hub token": "hf_Zq7hub", "ignored": "Wq7ignored", "ward": "WardSeven",
-    "door": 4815162342, "token": "hf_Vq7MadeUp", "patient": "jane_doe", "key": "Uq7diagnosis", "glucose": 131.4159,
-    "salary": 70123.45, "id": 9021047113, "note": "Tq7 has a fever", "metric": 0.918273, "variable": 27.18281,
+    "argument": "summer2026",
+    "number as argument": 7310042913,
+    "short argument": 61.8034,
+    "option": "-Xq7dash",
+    "assignment": "Yq7base",
+    "hub token": "hf_Zq7hub",
+    "ignored": "Wq7ignored",
+    "ward": "WardSeven",
+    "door": 4815162342,
+    "token": "hf_Vq7MadeUp",
+    "patient": "jane_doe",
+    "key": "Uq7diagnosis",
+    "glucose": 131.4159,
+    "salary": 70123.45,
+    "id": 9021047113,
+    "note": "Tq7 has a fever",
+    "metric": 0.918273,
+    "variable": 27.18281,
     "rate": 0.0123456,
-}  # fmt: skip
+}
 WORDS = "--name {argument} --count {number as argument} --level {short argument} --db {option} {assignment}="
 WORDS += " --hub_token {hub token} --tag {ignored}"
 
@@ -48,8 +62,12 @@ def launch(folder, front_end, *options):
     private = {"WARD": CANARIES["ward"], "DOOR": str(CANARIES["door"]), "HF_TOKEN": CANARIES["token"]}
     return subprocess.run(
         [sys.executable, "-m", "anabranch", "launch", "--ignore", "tag", *options, "--", *program],
-        cwd=folder, env=os.environ | private, capture_output=True, text=True, timeout=300,
-    )  # fmt: skip
+        cwd=folder,
+        env=os.environ | private,
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
 
 
 @pytest.mark.parametrize("own_data", [False, True], ids=["shared data", "own data"])

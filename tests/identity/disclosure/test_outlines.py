@@ -29,9 +29,12 @@ def test_every_field_of_an_outline_has_a_declared_form():
 def test_no_private_value_is_sent_as_text_or_as_a_digest_without_a_key():
     canaries = {"word": "hunter", "pin": 4242424242, "name": "jane_doe", "row": 70123.45}
     plain = holding(
-        {"jane_doe": "hunter"}, "--user hunter --code 4242424242 -jane_doe", environment={"KEY": "hunter"},
-        options=configuration_of({"ward": "hunter"}), rows=[(70123.45, n) for n in range(20)],
-    )  # fmt: skip
+        {"jane_doe": "hunter"},
+        "--user hunter --code 4242424242 -jane_doe",
+        environment={"KEY": "hunter"},
+        options=configuration_of({"ward": "hunter"}),
+        rows=[(70123.45, n) for n in range(20)],
+    )
     assert found_in(plain.model_dump_json().encode(), canaries) == canaries.keys()
     assert not found_in(Sealer(plain).outline.model_dump_json().encode(), canaries)
 

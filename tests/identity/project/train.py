@@ -3,6 +3,7 @@
 import argparse
 import json
 import logging
+import multiprocessing
 import os
 import time
 from pathlib import Path
@@ -13,14 +14,31 @@ from torch.utils.data import DataLoader
 
 import anabranch
 
+multiprocessing.set_start_method("fork")  # This script has no main guard.
+
 parser = argparse.ArgumentParser()
 parser.add_argument("front_end")
 for option, default in {
-    "rate": 0.01, "batch": 8, "accumulation": 1, "epochs": 2, "penalty": 0.0, "late-penalty": 0.0,
+    "rate": 0.01,
+    "batch": 8,
+    "accumulation": 1,
+    "epochs": 2,
+    "penalty": 0.0,
+    "late-penalty": 0.0,
     "late-loss": "square",
-    "dropout": 0.0, "noise": 0.0, "init": 0, "eps": 1e-8, "decay": 1.0, "activation": "Tanh", "data": "data/rows.csv",
-    "settings": "settings.json", "out": "out", "tag": "none", "readers": 0, "device": "cpu",
-}.items():  # fmt: skip
+    "dropout": 0.0,
+    "noise": 0.0,
+    "init": 0,
+    "eps": 1e-8,
+    "decay": 1.0,
+    "activation": "Tanh",
+    "data": "data/rows.csv",
+    "settings": "settings.json",
+    "out": "out",
+    "tag": "none",
+    "readers": 0,
+    "device": "cpu",
+}.items():
     parser.add_argument(f"--{option}", type=type(default), default=default)
 parser.add_argument("--bf16", action="store_true")
 args = parser.parse_args()
@@ -69,10 +87,17 @@ def with_trainer():
     from transformers import Trainer, TrainingArguments
 
     arguments = TrainingArguments(
-        args.out, per_device_train_batch_size=args.batch, gradient_accumulation_steps=args.accumulation,
-        num_train_epochs=args.epochs, dataloader_num_workers=args.readers, bf16=args.bf16, use_cpu=True,
-        save_strategy="no", report_to="none", disable_tqdm=True,
-    )  # fmt: skip
+        args.out,
+        per_device_train_batch_size=args.batch,
+        gradient_accumulation_steps=args.accumulation,
+        num_train_epochs=args.epochs,
+        dataloader_num_workers=args.readers,
+        bf16=args.bf16,
+        use_cpu=True,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+    )
     Trainer(model, arguments, collate, rows, optimizers=(optimizer, scheduler)).train()
 
 
@@ -90,9 +115,14 @@ def with_lightning():
     module = Module()
     module.model = model
     Trainer(
-        default_root_dir=args.out, max_epochs=args.epochs, accumulate_grad_batches=args.accumulation, logger=False,
-        precision="bf16-mixed" if args.bf16 else 32, enable_checkpointing=False, enable_progress_bar=False,
-    ).fit(module, loader)  # fmt: skip
+        default_root_dir=args.out,
+        max_epochs=args.epochs,
+        accumulate_grad_batches=args.accumulation,
+        logger=False,
+        precision="bf16-mixed" if args.bf16 else 32,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+    ).fit(module, loader)
 
 
 def with_loop():

@@ -158,6 +158,36 @@ def test_processes_that_are_independent_alone_stay_so(tmp_path, monkeypatch):
     assert started("f")[0] != first[0]
 
 
+HELPERS = """
+import multiprocessing, sys
+
+def draw(results):
+    import numpy
+    results.put(numpy.random.random())
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context(sys.argv[1])
+    results = context.SimpleQueue()
+    for _ in range(3):
+        context.Process(target=draw, args=[results]).start()
+        print(results.get())
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_forks_that_import_a_generator_draw_unlike_each_other_and_alike_on_every_machine(tmp_path, method):
+    (tmp_path / "train.py").write_text(HELPERS)
+
+    def draws(machine):
+        environment = LaunchOptions(str(tmp_path / machine), draw=5).environment("")
+        return subprocess.check_output([sys.executable, tmp_path / "train.py", method], env=environment).split()
+
+    first = draws("a")
+    assert len(set(first)) == 3
+    assert draws("b") == first
+
+
 UNSEEDED = """
 import random, numpy, torch, anabranch
 labels = list({"spam", "ham", "news", "ads"})

@@ -174,11 +174,10 @@ def test_a_daemon_is_ended_after_the_program(launched):
     assert launched.status() == 0
 
 
-def test_ps_finds_the_same_family_as_proc(launched, monkeypatch):
+def test_the_family_has_the_marked_processes_and_their_descendants(launched):
     launched.start("MARK=mark-$PPID bash -c '{trainer}; true'; true")
-    families = []
-    for proc in (process_family.PROC, launched.folder):
-        monkeypatch.setattr(process_family, "PROC", proc)
-        found = process_family.find(f"mark-{launched.process.pid}")
-        families.append({(one.pid, one.parent, one.group, one.is_shell) for one in found.values()})
-    assert (families[0], len(families[0])) == (families[1], 3)
+    found = process_family.find(f"mark-{launched.process.pid}")
+    shells = {one.pid for one in found.values() if one.is_shell}
+    assert (len(found), len(shells)) == (3, 1)
+    assert all(one.group == os.getpgid(one.pid) and one.cpu_s is not None for one in found.values())
+    assert sum(found.is_orphan(one) for one in found.values()) == 1

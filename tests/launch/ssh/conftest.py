@@ -12,7 +12,6 @@ import psutil
 import pytest
 
 from tests.support.network.machines import ROOT, Machines, network
-from tests.support.notes import add_note
 from tests.support.wait import wait_until_sync
 
 LONG_S = 240.0
@@ -52,7 +51,7 @@ class Command:
         try:
             wait_until_sync(holds, what, LONG_S)
         except AssertionError as error:
-            add_note(error, self.said)
+            error.add_note(self.said)
             raise
 
     def says(self, text: str, times: int = 1) -> None:
@@ -82,9 +81,13 @@ class Laptop:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ANABRANCH", "SSH"))}
         with log.open("wb") as out:
             process = subprocess.Popen(
-                [*self.machines.laptop, sys.executable, "-m", "anabranch", *words], cwd=self.project,
-                env=inherited | self.variables, stdin=subprocess.DEVNULL, stdout=out, stderr=out,
-            )  # fmt: skip
+                [*self.machines.laptop, sys.executable, "-m", "anabranch", *words],
+                cwd=self.project,
+                env=inherited | self.variables,
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=out,
+            )
         self.commands.append(Command(process, log))
         return self.commands[-1]
 
@@ -118,7 +121,7 @@ class Laptop:
         try:
             wait_until_sync(lambda: not self.machines.leftovers(), "no process is left")
         except AssertionError as error:
-            add_note(error, "\n".join(one.info["line"] for one in self.machines.leftovers()))
+            error.add_note("\n".join(one.info["line"] for one in self.machines.leftovers()))
             raise
 
 

@@ -101,7 +101,7 @@ def test_only_saves_since_the_training_are_noted(tmp_path):
     assert marks.read_save_folders(str(tmp_path)) == [f"{tmp_path}/by name", f"{tmp_path}/open file"]
 
 
-@pytest.mark.filterwarnings("ignore:.*deprecated")
+@pytest.mark.filterwarnings("ignore:`torch.jit")
 def test_a_saved_torchscript_model_is_noted(tmp_path, monkeypatch):
     import torch
 
@@ -109,7 +109,9 @@ def test_a_saved_torchscript_model_is_noted(tmp_path, monkeypatch):
         monkeypatch.setattr(kind, "save", kind.save)
     FileWrappers(str(tmp_path)).watch_library(torch.jit._script)
     marks.add(str(tmp_path), marks.JOINED)
-    torch.jit.save(torch.jit.trace(torch.nn.Tanh(), torch.ones(1)), tmp_path / "model.pt")
+    # Only older releases of torch offer these as `torch.jit.trace` and `torch.jit.save`.
+    traced = torch.jit._trace.trace(torch.nn.Tanh(), torch.ones(1))
+    torch.jit._serialization.save(traced, tmp_path / "model.pt")
     assert marks.read_save_folders(str(tmp_path)) == [str(tmp_path)]
 
 

@@ -1,18 +1,16 @@
-"""Which launch folders `anabranch attach` follows, and whose code it runs."""
+"""Which launch folders `anabranch attach` follows."""
 
 from __future__ import annotations
 
-import runpy
 import shutil
-import sys
 
-import numpy as np
 import pytest
 from typer.testing import CliRunner
 
+from anabranch._version import VERSION
 from anabranch.cli import app
 from anabranch.errors import UsageError
-from anabranch.launch.ssh import preparation, release
+from anabranch.launch.ssh import controller, preparation, release
 from anabranch.launch.ssh.display import status_page
 from anabranch.launch.ssh.holdings import MachineHolding
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
@@ -20,29 +18,31 @@ from anabranch.launch.ssh.packaging import local_environment
 from anabranch.launch.ssh.packaging.named_paths import Inputs, NamedPath
 from tests.support.local_environments import environment
 
-OLD_RELEASE = [("anabranch/__init__.py", b""), ("anabranch/__main__.py", b"print('the old release')")]
 
-
-class HandedOver(Exception):
+class Attached(Exception):
     pass
+
+
+def files_of(version):
+    return [("anabranch/_version.py", f'"""The version."""\n\nVERSION = "{version}"\n'.encode())]
 
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    """A project with a detached launch of another release."""
+    """A project with a detached launch."""
     root = tmp_path / "project"
     root.mkdir()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setattr(local_environment, "find", lambda *_: environment())
-    monkeypatch.setattr(release, "_files", lambda: OLD_RELEASE)
+    monkeypatch.setattr(release, "_files", lambda: files_of(VERSION))
     plan = LaunchRecord(command=["python", "train.py"], machines={"a": "me@a"}, is_detached=True)
     preparation.begin(root, plan, lambda _: None).unlock()
-    monkeypatch.setattr(release, "_files", list)
 
-    def execve(_, command, variables):
-        raise HandedOver(command[-3:], variables["PYTHONPATH"].partition(":")[0])
+    def run(launch_folder, *_, **__):
+        launch_folder.unlock()
+        raise Attached(launch_folder.path.name)
 
-    monkeypatch.setattr(release.os, "execve", execve)
+    monkeypatch.setattr(controller, "run", run)
     return root
 
 
@@ -51,24 +51,39 @@ def attach(monkeypatch, folder, *words):
     CliRunner().invoke(app, ["attach", *words], catch_exceptions=False)
 
 
-def test_a_launch_is_handed_over_to_exactly_the_files_of_its_release(project, monkeypatch):
-    (planted := project / ".anabranch/1/snapshot/anabranch/sitecustomize.py").parent.mkdir()
-    planted.touch()
-    with pytest.raises(HandedOver) as raised:
-        attach(monkeypatch, project, "--stop")
-    arguments, folder = raised.value.args
-    assert arguments == ["attach", "1", "--stop"]
-    files = [path for path in (project / folder).rglob("*") if path.is_file() and path.stem != "ml_dtypes"]
-    assert sorted((str(path.relative_to(folder)), path.read_bytes()) for path in files) == OLD_RELEASE
+def start_with(release_files, project, monkeypatch):
+    """Make it seem that these files of Anabranch have started the project's launch."""
+    [launch] = LaunchFolder.all_in(project)
+    with monkeypatch.context() as patch:
+        patch.setattr(release, "_files", lambda: release_files)
+        launch.store(launch.record().model_copy(update={"release": release.pack(launch.archive)}))
+    return launch
 
 
-def test_an_earlier_release_can_import_the_package_that_this_one_no_longer_installs(project, monkeypatch):
-    monkeypatch.setitem(sys.modules, "ml_dtypes", None)
-    with pytest.raises(HandedOver) as raised:
+@pytest.mark.parametrize("words", [[], ["--stop"], ["--add", "b"], ["--remove", "a"]])
+def test_a_launch_that_another_release_runs_is_refused_and_left_as_it_is(project, monkeypatch, words):
+    record = start_with(files_of("0.20.2"), project, monkeypatch).path / "launch.json"
+    before = record.read_bytes()
+    with pytest.raises(UsageError, match=r"^Anabranch 0\.20\.2 is running the launch in \.anabranch/1, and this is"):
+        attach(monkeypatch, project, *words)
+    assert record.read_bytes() == before
+
+
+def test_a_launch_whose_release_is_unknown_is_refused(project, monkeypatch):
+    start_with(files_of("0.20.2"), project, monkeypatch).archive.write_bytes(b"damaged")
+    with pytest.raises(UsageError, match="another release of Anabranch is running"):
         attach(monkeypatch, project)
-    bfloat16 = runpy.run_path(f"{raised.value.args[1]}/ml_dtypes.py")["bfloat16"]
-    with pytest.raises(TypeError):
-        np.empty(1, bfloat16)
+
+
+def test_another_checkout_of_the_same_release_attaches(project, monkeypatch):
+    start_with([*files_of(VERSION), ("anabranch/edited.py", b"")], project, monkeypatch)
+    with pytest.raises(Attached):
+        attach(monkeypatch, project)
+
+
+def test_an_archive_names_the_release_that_has_packed_it(tmp_path):
+    release.pack(tmp_path / "anabranch.tar")
+    assert release.version_in(tmp_path / "anabranch.tar") == VERSION
 
 
 def test_a_running_launch_comes_before_a_later_one_that_has_only_files_left(project, monkeypatch):
@@ -76,9 +91,9 @@ def test_a_running_launch_comes_before_a_later_one_that_has_only_files_left(proj
     left = MachineHolding(kind="outside", machine="a", address="me@a", folder="a", paths=["/scratch/model.pt"])
     later.store(LaunchRecord(command=["python"], state="finished", holdings=[left]))
     later.unlock()
-    with pytest.raises(HandedOver) as raised:
+    with pytest.raises(Attached) as raised:
         attach(monkeypatch, project, "--stop")
-    assert raised.value.args[0] == ["attach", "1", "--stop"]
+    assert raised.value.args == ("1",)
 
 
 @pytest.mark.parametrize(
@@ -96,22 +111,16 @@ def test_each_added_machine_needs_its_own_approval(project, monkeypatch, in_plan
         return CliRunner().invoke(app, ["attach", "--add", *words])
 
     monkeypatch.chdir(project)
-    assert isinstance(add("b").exception, HandedOver), "there is nothing to approve yet"
+    assert isinstance(add("b").exception, Attached), "there is nothing to approve yet"
     [launch] = LaunchFolder.all_in(project)
     launch.store(launch.record().model_copy(update=in_plan))
     launch.store(launch.project().model_copy(update={"inputs": inputs}))
     refused = add("b")
     assert "--trust approves it" in str(refused.exception)
     assert shown in refused.output
-    assert isinstance(add("b", "--trust").exception, HandedOver)
-    assert isinstance(add("b").exception, HandedOver)
+    assert isinstance(add("b", "--trust").exception, Attached)
+    assert isinstance(add("b").exception, Attached)
     assert isinstance(add("b,c").exception, UsageError)
-
-
-def test_a_replaced_archive_is_not_run(project, monkeypatch):
-    release.pack(project / ".anabranch/1/snapshot/anabranch.tar")
-    with pytest.raises(UsageError, match="not the archive"):
-        attach(monkeypatch, project)
 
 
 def test_a_copied_launch_folder_needs_trust(project, monkeypatch):
@@ -121,25 +130,25 @@ def test_a_copied_launch_folder_needs_trust(project, monkeypatch):
     LaunchFolder.all_in(clone)[0].store(plan.model_copy(update={"began_ns": plan.began_ns - 1}))
     with pytest.raises(UsageError, match=r"has not made .*me@a.*--trust"):
         attach(monkeypatch, clone)
-    with pytest.raises(HandedOver):
+    with pytest.raises(Attached):
         attach(monkeypatch, clone, "--trust")
 
 
 def test_a_launch_stays_the_users_if_its_project_is_renamed_or_its_files_are_touched(project, monkeypatch):
     renamed = project.rename(project.with_name("renamed"))
-    with pytest.raises(HandedOver):
+    with pytest.raises(Attached):
         attach(monkeypatch, renamed)
     monkeypatch.chdir(project.parent)
     renamed.rename(project)
     (project / ".anabranch/1/began").unlink()
-    with pytest.raises(HandedOver):
+    with pytest.raises(Attached):
         attach(monkeypatch, project)
 
 
 def test_a_launch_is_found_from_a_subfolder_of_its_repository(project, monkeypatch):
     (project / ".git").mkdir()
     (project / "trainer").mkdir()
-    with pytest.raises(HandedOver):
+    with pytest.raises(Attached):
         attach(monkeypatch, project / "trainer")
     assert str(LaunchFolder.all_in(project)[0]) == "../.anabranch/1"
 

@@ -49,9 +49,13 @@ def test_leading_assignments_become_variables():
 
 @pytest.mark.parametrize(
     ("typed", "starts_ranks"),
-    [("torchrun a.py", True), ("uv run accelerate launch a.py", True), ("python -m torch.distributed.run a.py", True),
-     ("python a.py --backend accelerate", False)],
-)  # fmt: skip
+    [
+        ("torchrun a.py", True),
+        ("uv run accelerate launch a.py", True),
+        ("python -m torch.distributed.run a.py", True),
+        ("python a.py --backend accelerate", False),
+    ],
+)
 def test_a_command_may_start_its_own_ranks(typed, starts_ranks):
     assert command.starts_its_own_ranks(typed.split()) == starts_ranks
 

@@ -204,6 +204,20 @@ def test_the_outputs_are_those_of_a_run_alone(job, seed, tmp_path):
     assert job.steps_on("gpu2")[-1][0] == survivor, "the script has kept running"
 
 
+@pytest.mark.parametrize("job", ["trainer"], indirect=True)
+def test_in_lockstep_even_the_evaluations_are_those_of_a_run_alone(job, tmp_path):
+    job.laptop.variables["ANABRANCH_JOB__METHOD"] = "lockstep"
+    job.start()
+    for event, step in [(job.press_ctrl_c, 27), (job.add_a_machine, 45), (job.kill_the_script, 90)]:
+        job.train_until(step)
+        event()
+    assert_as_alone(job, tmp_path)
+    for name in ("loss", "eval_loss"):
+        assert dict(logged(job.laptop.project, name)) == pytest.approx(
+            dict(logged(tmp_path / "alone", name)), abs=1e-4
+        )
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("job", ["trainer"], indirect=True)
 def test_the_steps_that_ctrl_c_discards_are_trained_again(job):

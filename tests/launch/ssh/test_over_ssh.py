@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -213,7 +214,7 @@ def test_a_disk_that_fills_up_costs_only_its_machine(laptop, small_disk, host_on
 
 def test_a_failing_installation_is_named_and_leaves_nothing(laptop):
     (laptop.project / "requirements.txt").write_text("no-such-package==1.0\n")
-    laptop.variables |= {"UV_OFFLINE": "1", "UV_PYTHON_SEARCH_PATH": f"{sys.base_prefix}/bin"}
+    laptop.variables |= {"UV_OFFLINE": "1", "UV_PYTHON_SEARCH_PATH": f"{os.path.realpath(sys.base_prefix)}/bin"}
     passed = ["--env=UV_OFFLINE", "--env=UV_PYTHON_SEARCH_PATH", "--env=PACE_FILE"]
     said = laptop.anabranch("launch", "--on", "gpu1", *passed, "python", "train.py").ends(2)
     [line] = [line for line in said.splitlines() if "cannot be used" in line]

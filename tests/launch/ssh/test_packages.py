@@ -25,7 +25,7 @@ tables = ["table"]
 url = "https://example.org/cuda"
 """
 LOCK = """
-requires-python = "==3.13.*"
+requires-python = "==3.15.*"
 conflicts = [[{ package = "lab", extra = "cpu" }, { package = "lab", extra = "gpu" }]]
 [[package]]
 name = "torch"
@@ -65,7 +65,7 @@ def test_without_a_list_the_machines_get_the_installed_versions(chosen, tmp_path
     mine = ("1", {"url": tmp_path.as_uri(), "dir_info": {}})
     found = chosen(environment(a=("1", git), mine=mine, mlx="1", mlxtend="2", nvidia_ml_py="3", nvidia_nccl_cu12="4"))
     assert wanted(found) == ["a @ git+https://example.org/a.git@abc", "mlxtend==2", "nvidia-ml-py==3", *PINS]
-    assert (found.version, found.paths, found.is_exact) == ("3.12", ["src"], True)
+    assert (found.version, found.paths, found.is_exact) == ("3.14", ["src"], True)
     assert not packages.choose(tmp_path, environment(), PackageOptions(), print, installs=False).is_exact
     assert not [one for one in found.own if one.startswith(("uv>", "pytest", "torch"))]
 
@@ -130,7 +130,7 @@ def test_a_lock_that_is_not_installed_here_needs_the_extra_with_torch(chosen):
     with pytest.raises(UsageError, match="add --extra cpu or --extra gpu"):
         chosen(bare, {"uv.lock": LOCK, "pyproject.toml": PYPROJECT})
     found = chosen(bare, extras=["gpu"])
-    assert (found.lock_options, found.version, wanted(found)) == (["--extra=gpu"], "==3.13.*,>=3.10", [])
+    assert (found.lock_options, found.version, wanted(found)) == (["--extra=gpu"], "==3.15.*,>=3.14", [])
 
 
 def test_a_package_from_another_local_folder_stops_only_a_project_that_imports_it(chosen, tmp_path):

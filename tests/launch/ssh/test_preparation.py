@@ -161,5 +161,8 @@ def test_the_terminal_gets_a_scripts_lines_without_its_progress_bars():
     output = f"größe\r\n{bar}\r    \r{{'loss': 1}}\n{bar}anabranch: joined\n{bar}\n{bar}\x1b[A\n100% done\n".encode()
     lines = LineSplitter()
     assert [line for at in range(len(output)) for line in lines.take(output[at : at + 1])] == [
-        "größe", "{'loss': 1}", "anabranch: joined", "100% done",
-    ]  # fmt: skip
+        "größe",
+        "{'loss': 1}",
+        "anabranch: joined",
+        "100% done",
+    ]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 
 import pytest
 
-from anabranch._util import compat
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
@@ -259,7 +259,7 @@ def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
     launch = LaunchContext(launch_folder, LaunchRecord(command=[], began_ns=began_ns), found, None, root)
     offered = versions_of("gpu1", {name: {"size": 6, "mtime_ns": 1, "age_s": 0} for name in names})
     placed = Delivery(launch, offered, Staging(launch_folder, "fetched"))
-    compat.run(placed.run("final"))
+    asyncio.run(placed.run("final"))
     assert (placed.held_back, placed.links) == (["a file/x", "changed.txt", "new.log"], ["away", "away/private"])
     assert placed.moved == ["history.log", "out/last", "out/model", "sent.txt"]
     assert {(root / name).read_text() for name in placed.moved} == {"result"}

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 
 import pytest
 
-from anabranch._util import compat
 from anabranch.hook import marks, timeline
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from tests.support.saving_workers import Job, SavingWorker
@@ -108,7 +108,7 @@ def test_an_ended_worker_gives_all_it_has_and_replaces_nothing_newer(job, first)
     other = SavingWorker(job, "gpu2")
     other.save("newer", "last.pt", "last.pt")
     job.look(other)
-    assert compat.run(Retrieval(job.launch, job.machines).fetch_ended("gpu1"))
+    assert asyncio.run(Retrieval(job.launch, job.machines).fetch_ended("gpu1"))
     assert job.files() == ORIGINALS | {"last.pt": "newer"}
     assert job.files("others/gpu1") == {"last.pt": "original"}
     assert [holding.folder for holding in job.launch.record.holdings] == ["gpu2"]

@@ -156,9 +156,9 @@ def test_a_shown_value_hides_no_command_and_reveals_no_secret(launch, monkeypatc
     [
         (
             'on = ["a"]\nremote-folder = "x"',
-            "anabranch.toml, line 2: remote-folder is not .* did you mean remote-dir",
+            "anabranch.toml: remote-folder is not .* did you mean remote-dir",
         ),
-        ('send-logins = "no"', "line 1: send-logins .* expected true or false"),
+        ('send-logins = "no"', "toml: send-logins .* expected true or false"),
         ("on = [1]", "expected a list of strings"),
         ("on = a", "not valid TOML"),
         ('on = "a"\ntrust = true', "cannot approve itself"),

@@ -69,11 +69,30 @@ def test_long_plans_keep_the_promises_and_meet_everything_that_can_happen(adopti
     for seed in range(10):
         seen += World(seed, 1 + seed % 3, 1 + seed % 2, adoption).run(START + random_plan(seed, 250)).seen
     expected = {
-        "Commit", "merged", "all arrived", "grace expired", "late", "stale", "unknown base", "not finite",
-        "outcome repeated", "quorum 1/2", "no called worker remains", "nothing to merge",
-        "declined", "refused", "back",
-        "distant", "near",
-        "failover", "resend", "turned away", "CloseBooks", "told closed", "Drop", "NewTimeline",
+        "Commit",
+        "merged",
+        "all arrived",
+        "grace expired",
+        "late",
+        "stale",
+        "unknown base",
+        "not finite",
+        "outcome repeated",
+        "quorum 1/2",
+        "no called worker remains",
+        "nothing to merge",
+        "declined",
+        "refused",
+        "back",
+        "distant",
+        "near",
+        "failover",
+        "resend",
+        "turned away",
+        "CloseBooks",
+        "told closed",
+        "Drop",
+        "NewTimeline",
         "its base weights differ from the run's (digest)",
-    }  # fmt: skip
+    }
     assert not {what for what in expected if not seen[what]}, f"never happened; seen: {dict(seen)}"

@@ -302,7 +302,7 @@ def test_out_of_data_is_neither_stuck_nor_pacing_but_called() -> None:
     bench.puppets["a"].train(1)
     bench.puppets["a"].extra = {"idle": True}
     log = bench.elapse(1.0)
-    [opened] = [tell for tell in only(do.Send, log) if tell.on_tape == "opened"][:1]
+    [opened] = [tell for tell in only(do.Send, log) if tell.logged_as == "opened"][:1]
     assert "no worker is training" in opened.reason
     assert told(msg.Call, [opened])[0].called == [bench.puppets["a"].incarnation]
     shown = view(bench.state, bench.now + 100)

@@ -21,6 +21,7 @@ from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.events import Event, Offer
 from anabranch.orchestrator.core.job.plan import JobPlan
 from anabranch.orchestrator.core.ledger import Account
+from anabranch.orchestrator.core.lockstep.records import Exchange, Lockstep
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.rounds.grace import RoundTimes
 from anabranch.orchestrator.core.rounds.stages import Stage
@@ -94,10 +95,20 @@ def a_capacity() -> msg.Capacity:
 
 def a_job() -> JobState:
     return JobState(
-        msg.JobRecipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
-        discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
-        inner_steps=2, spares={8: 1},
-    )  # fmt: skip
+        msg.JobRecipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9),
+        dataset_items=14,
+        settled=7.0,
+        done=9.0,
+        discount=0.5,
+        batches={7: 4},
+        stage="stopping",
+        reason="early",
+        closed=True,
+        evaluated_step=3,
+        inner_steps=2,
+        spares={8: 1},
+        lockstep=Lockstep(msg.Deal(number=9, step=4, lineage=8, replicas=[7], parts=[5]), tokens=30),
+    )
 
 
 def a_job_end() -> JobEnd:
@@ -175,9 +186,21 @@ def a_lease() -> LeasedRange:
 
 def a_machine_that_serves() -> Serving:
     return Serving(
-        known=True, credit=0.5, expected=0.25, usual=[1.0, 2.0], quiet_s=3.0, age_s=90.0, stage="synchronizing",
-        marks=[5, 6], steps=40, synchronizations=3, deferrals=12, took_s=6.0, requests=70, late=8,
-    )  # fmt: skip
+        known=True,
+        credit=0.5,
+        expected=0.25,
+        usual=[1.0, 2.0],
+        quiet_s=3.0,
+        age_s=90.0,
+        stage="synchronizing",
+        marks=[5, 6],
+        steps=40,
+        synchronizations=3,
+        deferrals=12,
+        took_s=6.0,
+        requests=70,
+        late=8,
+    )
 
 
 def a_standing() -> Standing:
@@ -296,9 +319,15 @@ def a_queue() -> DataQueue:
 
 def an_earlier() -> Earlier:
     return Earlier(
-        processed=90.0, applied=40.0, rejected=30.0, discarded=15.0, lost=5.0, useful_s=4.0, allotted_s=9.0,
+        processed=90.0,
+        applied=40.0,
+        rejected=30.0,
+        discarded=15.0,
+        lost=5.0,
+        useful_s=4.0,
+        allotted_s=9.0,
         bytes_sent=700,
-    )  # fmt: skip
+    )
 
 
 def a_departed() -> Departed:
@@ -329,7 +358,6 @@ def a_state() -> State:
     return State(
         spec=make_spec(quorum=2),
         nonce="old",
-        revision=1,
         timeline="2-old",
         layout_hash="layout",
         fragments=[first, a_fragment()],
@@ -361,6 +389,7 @@ def a_state() -> State:
         unsaved="no room",
         draining=True,
         applied_parameter_tokens=3 * 2**70,
+        summed_parameter_tokens=2**70,
         counts={"all arrived": 5},
         heldout=[(300, 2.5)],
         scores=Scores(2.5, 1, 300, "a", 2, [TextSample(300, "Why?", "Because.")]),
@@ -378,6 +407,7 @@ def a_state() -> State:
         unmarked=[(7, 1)],
         committing=[NOW - 2.5],
         wants_plan=True,
+        exchange=Exchange(timeline="2-old", waiting={8: msg.Ready(incarnation=8, deal=0, step=0)}),
         slicing=Slicing(announced_at=1.0),
         plan=JobPlan(turns={7: 2}, spares=(8,)),
         ready={7},
@@ -490,11 +520,11 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
     [
         (
             stored_state.STATE_NOT_STORED,
-            "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
+            "spec nonce members init_given init_reading orphaned due_at memory full unsaved draining "
             "init_requests initial "
             "evaluating "
             "changed removed unmarked committing unmerged_since slicing failure joiners "
-            "plan wants_plan ready",
+            "plan wants_plan ready exchange",
         ),
         (
             stored_state.FRAGMENT_NOT_STORED,

@@ -158,7 +158,7 @@ def test_who_drains_opens_nothing_more() -> None:
     assert not [t for t in only(do.Send, bench.steps(a=8)) if isinstance(t.message, msg.Call)]
 
 
-def test_that_the_server_is_full_is_on_the_tape_once_and_so_is_room() -> None:
+def test_that_the_server_is_full_is_in_the_event_log_once_and_so_is_room() -> None:
     bench = Bench()
     full = note("server full", bench.send(ev.MemorySeen(0.84)))
     assert full.reason.startswith("the server is 84% full: no round opens until it is below 75%; raise its maxmemory")

@@ -38,9 +38,11 @@ def stage(monkeypatch):
         return work
 
     for name, stand_in in {
-        "held_by_members": answer("held"), "invited": answer("invited"), "unlink": note("deleted"),
+        "held_by_members": answer("held"),
+        "invited": answer("invited"),
+        "unlink": note("deleted"),
         "end": note("ended"),
-    }.items():  # fmt: skip
+    }.items():
         monkeypatch.setattr(payload_quotas, name, stand_in)
     stage.redis = SimpleNamespace(info=answer("info"))
     context = SimpleNamespace(redis=stage.redis, keys=Keys("run"), open_second=lambda name: None)

@@ -172,9 +172,11 @@ async def test_a_node_with_payloads_is_watched(monkeypatch: pytest.MonkeyPatch) 
     context: Any = SimpleNamespace(redis=None, keys=Keys("run"), writer=writer, outages=outages)
     extra_slots, seen = PayloadSlots(context, model_of(claim_of(HOME)), ()), list[tuple[Any, ...]]()
     looks: list[Any] = [
-        OSError(), {"run_id": "x", "connected_slaves": 0, "maxmemory": 100, "used_memory": 90}, OSError(),
+        OSError(),
+        {"run_id": "x", "connected_slaves": 0, "maxmemory": 100, "used_memory": 90},
+        OSError(),
         {"run_id": "y", "connected_slaves": 1, "maxmemory": 100, "used_memory": 10},
-    ]  # fmt: skip
+    ]
 
     async def info(redis: Any) -> Any:
         seen.append((extra_slots._run_ids.get(HOME), extra_slots.fullest, *writer.alone))
@@ -192,10 +194,15 @@ async def test_a_node_with_payloads_is_watched(monkeypatch: pytest.MonkeyPatch) 
     silent, full = "payloads in {run/0005}", "memory for 0005"
     says = "does not answer: operations on its payloads are waiting"
     assert told == [
-        (silent, f"a node of the cluster {says}", "is_reason"), (silent, None),
+        (silent, f"a node of the cluster {says}", "is_reason"),
+        (silent, None),
         (full, "10.0.0.7:1 is 80% full or more: no round opens; raise its maxmemory"),
-        (silent, f"10.0.0.7:1 {says}", "is_reason"), (silent, None), (full, None), (silent,), (full,),
-    ]  # fmt: skip
+        (silent, f"10.0.0.7:1 {says}", "is_reason"),
+        (silent, None),
+        (full, None),
+        (silent,),
+        (full,),
+    ]
     assert seen == [(None, 0.0), (None, 0.0), ("x", 0.9, HOME), ("x", 0.9, HOME), ("y", 0.1)]
 
 

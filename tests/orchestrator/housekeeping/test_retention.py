@@ -60,4 +60,4 @@ async def test_the_initial_model_is_sent_again_if_its_only_copy_was_lost(run_url
     async with bench(run_url, shipped_spec(run_name)) as run:
         run.add("a", Pace(step_s=0.005))
         await run.reach(1)
-        assert len(run.tape("init asked")) == 2
+        assert len(run.event_log("init asked")) == 2

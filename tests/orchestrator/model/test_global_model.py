@@ -50,19 +50,19 @@ def global_model() -> GlobalModel:
 def test_a_commit_lets_go_of_what_was_based_on_the_version_before() -> None:
     made = global_model()
     offers = ((b"1-0", 0, 3, 0), (b"2-0", 0, 2, 0), (b"3-0", 0, 4, 0), (b"4-0", 1, 3, 0), (b"5-0", 0, 2, 1))
-    for entry, fragment, base, parcel in offers:
-        offer = Offer("w", entry, SimpleNamespace(fragment=fragment, base=base, parcel=parcel))
+    for entry, fragment, base, push in offers:
+        offer = Offer("w", entry, SimpleNamespace(fragment=fragment, base=base, push_number=push))
         made.local.buffered["w", entry] = Verified(offer, np.zeros(3, np.float32), (0.0,))
     merged = made.prepared[7]
     made.install(0, 7, 3)
     assert made.versions[0] is merged
     assert not made.prepared
-    assert {entry for _, entry in made.local.buffered} == {b"3-0", b"4-0", b"5-0"}, "a parcel is of no version"
+    assert {entry for _, entry in made.local.buffered} == {b"3-0", b"4-0", b"5-0"}, "a push is of no version"
 
 
 async def test_a_merge_names_the_contributions_that_it_could_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     errors = {b"2-0": BlobMissing("it ran out"), b"3-0": UnusablePayload("nan")}
-    made, said = global_model(), cast("Any", SimpleNamespace(parcel=0))
+    made, said = global_model(), cast("Any", SimpleNamespace(push=0))
     offers = [Offer("w", entry, said) for entry in (b"1-0", *errors)]
     made.local.buffered["w", b"1-0"] = Verified(offers[0], np.zeros(3, np.float32), (0.0,))
 
@@ -207,10 +207,10 @@ async def test_nothing_is_remembered_of_what_was_read() -> None:
 LAYOUT = layout_for(SPEC, [("a", (3,)), ("b", (3,))])
 
 
-def in_hand(made, value, parcel=0):
+def in_hand(made, value, push=0):
     """An offer of three such values for fragment 0 that was fetched."""
-    said = SimpleNamespace(parcel=parcel, incarnation=1, tokens=8, fragment=0, base=0, base_digest=b"")
-    offer, delta = Offer("w", b"%d-0" % parcel, said), np.full(3, value, np.float32)
+    said = SimpleNamespace(push_number=push, incarnation=1, tokens=8, fragment=0, base=0, base_digest=b"")
+    offer, delta = Offer("w", b"%d-0" % push, said), np.full(3, value, np.float32)
     made.local.buffered[offer.sender, offer.entry] = Verified(offer, delta, (float(abs(value)),), b"as it came")
     return offer
 
@@ -276,11 +276,13 @@ async def test_what_is_uploaded_again_has_the_names_that_it_had(only):
 @pytest.mark.parametrize(
     ("name", "kind", "taken"),
     [
-        ("weight", "f4", None), ("norm.running_mean", "f4", "statistic"),
+        ("weight", "f4", None),
+        ("norm.running_mean", "f4", "statistic"),
         ("norm.num_batches_tracked", "f4", "counter"),
-        ("steps", "i8", "counter"), ("mask", "?", "local"),
+        ("steps", "i8", "counter"),
+        ("mask", "?", "local"),
     ],
-)  # fmt: skip
+)
 def test_what_a_tensor_in_a_file_is(name, kind, taken):
     array = np.zeros(1, kind)
     for carried, found in ((None, taken), ([], "local" if taken is not None else None)):

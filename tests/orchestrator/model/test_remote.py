@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.checkpoints.location import open_place
 from anabranch.checkpoints.reading import newest
@@ -49,7 +48,7 @@ async def test_the_leader_has_no_tensors_where_others_merge(server_factory, tmp_
             await wait_until(lambda: all(sum(here(part)) == 2 for part in parts), "each has half")
             for number in range(3):  # while versions take each other's place
                 await run.command("checkpoint")
-                await run.taped("checkpoint", number + 1)
+                await run.logged_events("checkpoint", number + 1)
         await run.reach(run.versions()[0] + 2)
         assert all(here(run.synchronizer.global_model.versions))
         await run.settle()
@@ -83,7 +82,7 @@ async def test_what_the_server_lost_comes_back_from_those_who_merge(server_facto
         await all_elsewhere(run)
         before = min(run.versions())
         await run.forget_everything()
-        await wait_until(lambda: run.tape("timeline") and min(run.versions(), default=0) > before, "it goes on")
+        await wait_until(lambda: run.event_log("timeline") and min(run.versions(), default=0) > before, "it goes on")
 
 
 async def test_a_damaged_definition_ends_nobody_who_has_the_model(server_factory):
@@ -99,7 +98,7 @@ async def test_a_damaged_definition_ends_nobody_who_has_the_model(server_factory
         await run.redis.delete(run.keys.ledger)
         await run.redis.set(run.keys.ledger, "nothing either")
         await run.command("resume")
-        assert "this synchronizer's memory" in (await run.taped("timeline"))[-1]["reason"]
+        assert "this synchronizer's memory" in (await run.logged_events("timeline"))[-1]["reason"]
         await wait_until(lambda: min(run.versions(), default=0) > before, "it goes on")
 
 
@@ -112,12 +111,12 @@ async def test_a_version_that_is_gone_comes_back_from_the_checkpoint(server_fact
             await run.reach(2)
             await all_elsewhere(run)
             await run.command("checkpoint")
-            await run.taped("checkpoint")
+            await run.logged_events("checkpoint")
             await run.settle()
         for version in run.synchronizer.global_model.versions:
             await run.redis.unlink(*chunk_keys(run.keys, version.theta_claim))
         await run.command("resume")
-        await run.taped("timeline")
+        await run.logged_events("timeline")
         before = max(run.versions(), default=0)
         await wait_until(lambda: min(run.versions(), default=0) > before, "it goes on")
 
@@ -165,7 +164,7 @@ async def test_nobody_is_waited_for_once_all_have_said_that_they_cannot(monkeypa
     roster = rosters.Roster(SimpleNamespace(writer=SimpleNamespace(epoch=1)))
     monkeypatch.setattr(roster, "_seen_at", {"one": 0.0, "two": 0.0})
     monkeypatch.setattr(roster, "_ask", refuse)
-    async with compat.timeout(10):
+    async with asyncio.timeout(10):
         assert not await roster.ask_any(None)
 
 
@@ -197,7 +196,9 @@ async def test_a_later_leader_loses_everything_and_gets_it_back(run_url):
             await run.reach(max(run.versions()) + 1)
             before = min(run.versions())
             await run.forget_everything()
-            await wait_until(lambda: run.tape("timeline") and min(run.versions(), default=0) > before, "it goes on")
+            await wait_until(
+                lambda: run.event_log("timeline") and min(run.versions(), default=0) > before, "it goes on"
+            )
 
 
 async def test_a_leader_takes_over_while_another_ones_contribution_is_fetched(run_url, monkeypatch):
@@ -490,9 +491,12 @@ async def test_who_says_nothing_while_the_server_answers_is_gone(monkeypatch, ca
         await roster._listen(SimpleNamespace(read=read))
     gone = "two is gone: other mergers take over its fragments"
     assert lost == {
-        0.0: (["one", "two"], None), **{at / 2: (["one", "two"], None) for at in range(1, 6)},
-        3.0: (["one"], gone), 3.5: (["one"], gone), 10.0: (["one"], gone),
-    }  # fmt: skip
+        0.0: (["one", "two"], None),
+        **{at / 2: (["one", "two"], None) for at in range(1, 6)},
+        3.0: (["one"], gone),
+        3.5: (["one"], gone),
+        10.0: (["one"], gone),
+    }
     assert caplog.messages == ["merger two is gone"]
     assert roster.names == ["one"], "it has not been silent for long since the server is back"
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from anabranch.orchestrator.planning import shares, stride
+from anabranch.orchestrator.planning.lockstep import is_worth_a_change
 from anabranch.orchestrator.planning.search import best_plan
 from anabranch.orchestrator.planning.situation import (
     GradientProfile,
@@ -160,3 +161,9 @@ def test_slices_add_up_to_the_batch_and_no_grain_could_go_to_a_faster_worker():
         step_s, size = max((group[number].seconds(size, batch), size) for number, size in sizes.items())
         if size > least:
             assert all(group[number].seconds(size + grain, batch) >= step_s for number, size in sizes.items())
+
+
+@pytest.mark.parametrize(("evident_steps_left", "changes"), [(50, False), (150, True)])
+def test_a_loop_of_unknown_length_keeps_lockstep_until_that_would_cost_half_a_minute(evident_steps_left, changes):
+    loop = situation([1, 1], accumulation=4, evident_steps_left=evident_steps_left)
+    assert is_worth_a_change(loop, present_s=0.2, other_s=0.1, factor=1.25) is changes

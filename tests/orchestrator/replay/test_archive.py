@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -21,9 +20,8 @@ from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encode
 from anabranch.merge.merger import inspect
-from anabranch.merge.next_version import next_version
 from anabranch.merge.packed import PACKED_ABOVE, open_update
-from anabranch.model import layout_for, merger_for
+from anabranch.model import layout_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.model.backend import Verified
@@ -95,15 +93,15 @@ class Blobs:
 
 
 async def two_merges(tmp_path: Path) -> None:
-    """Archive a merge of an answer and a parcel, and one of the parcel into a version that another leader had."""
+    """Archive a merge of an answer and a push, and one of the push into a version that another leader had."""
     spec, kept = make_spec("kept", **SECTIONS["momentum, fp32"]), Archive(tmp_path, 2**20)
     layout = layout_for(spec, [("a", (3,)), ("b", (3,))])
     made = GlobalModel(spec, cast("Any", Blobs()), layout, archive=kept)
     made.versions = [await made.upload(Version(np.zeros(3, np.float32), None)) for _ in layout.fragments]
     parts = []
-    for parcel, length in ((0, 1.0), (1, 100.0)):
-        said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=parcel, fragment=0, base=0)
-        offer, delta = Offer("w", b"%d-0" % parcel, said), np.full(3, length, np.float32)
+    for push, length in ((0, 1.0), (1, 100.0)):
+        said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", push_number=push, fragment=0, base=0)
+        offer, delta = Offer("w", b"%d-0" % push, said), np.full(3, length, np.float32)
         norms = inspect(layout.fragments[0], delta, max_norm=1e9)
         made.local.buffered[offer.sender, offer.entry] = Verified(offer, delta, norms, delta.tobytes())
         parts.append((offer, 1.0))
@@ -115,7 +113,7 @@ async def two_merges(tmp_path: Path) -> None:
     kept.close()
 
 
-async def test_a_parcel_goes_no_further_again_than_the_answers(tmp_path: Path) -> None:
+async def test_a_push_goes_no_further_again_than_the_answers(tmp_path: Path) -> None:
     await two_merges(tmp_path)
     again = replay_merges(tmp_path)
     assert (again.difference, again.contributions) == (None, 3)
@@ -128,7 +126,7 @@ async def test_two_pushes_of_a_variance_do_not_add_up_and_are_replayed(tmp_path:
     made = GlobalModel(spec, cast("Any", Blobs()), layout, archive=kept)
     made.versions = [await made.upload(Version(np.ones(size + 1, np.float32), None, exact=1))]
     for version, (change, variance) in enumerate([(0.75, 0.25), (0.875, 0.125), (0.5, 0.125)]):
-        said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=1, fragment=0, base=0)
+        said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", push_number=1, fragment=0, base=0)
         offer, data = Offer(f"w{version}", b"1-0", said), encode("int4", np.full(size + 1, change, np.float32), 1)
         delta = open_update("int4", data, size + 1, 1)
         norms = inspect(layout.fragments[0], delta, max_norm=1e9)
@@ -151,7 +149,7 @@ async def test_copied_buffers_keep_their_source_and_are_replayed(tmp_path: Path)
     for version, weights in enumerate([(3.0, 2.0), (2.0, 3.0)]):
         parts = []
         for worker, weight in enumerate(weights):  # The second one pushes.
-            said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=worker, base=version)
+            said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", push_number=worker, base=version)
             offer = Offer(f"w{worker}", b"1-0", said)
             delta = np.full(3, 10 * worker + version + 1, np.float32)
             norms = inspect(layout.fragments[0], delta, max_norm=None)
@@ -283,30 +281,15 @@ def test_where_nothing_was_archived_it_is_said_how_to(tmp_path: Path) -> None:
         replay_merges(tmp_path)
 
 
-@pytest.mark.parametrize("header_items", [4, 6, 7])
-async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(header_items, tmp_path, monkeypatch):
-    older = header_items == 4
-    spec = make_spec(
-        "kept",
-        rounds={"fragments": 1},
-        merge={"matrix": "orthogonal" if older else "auto"},
-        workers={"codec": "fp32"},
-    )
-    if header_items < 7:
-        rules = MergeRules(whole_tensors=True) if older else MergeRules(embeddings=frozenset({"table"}))
-        merger = replace(merger_for(spec), rules=rules)
-        monkeypatch.setattr("anabranch.orchestrator.model.backend.merger_for", lambda *_: merger)
-        monkeypatch.setattr(
-            archive,
-            "read_frames",
-            lambda path: (f[:header_items] if f[0] == archive.RUN else f for f in read_frames(path)),
-        )
+async def archive_one_merge(tmp_path):
+    """Return whether the table was merged radially, as the model's description asks for."""
+    spec = make_spec("kept", rounds={"fragments": 1}, merge={"matrix": "auto"}, workers={"codec": "fp32"})
     layout, kept = layout_for(spec, [("experts", (2, 260, 260)), ("table", (16, 16))]), Archive(tmp_path, 2**26)
     made = GlobalModel(
         spec, Blobs(), layout, archive=kept, description={"from_scratch": True, "embeddings": ["table"]}
     )
     made.versions = [await made.upload(Version(np.zeros(layout.size, np.float32), None))]
-    offer = Offer("w", b"1-0", SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=0))
+    offer = Offer("w", b"1-0", SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", push_number=0))
     delta = np.random.default_rng(0).standard_normal(layout.size, np.float32)
     made.local.buffered["w", b"1-0"] = Verified(
         offer, delta, inspect(layout.fragments[0], delta, max_norm=None), delta.tobytes()
@@ -315,41 +298,30 @@ async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(header
     table_is_radial = np.corrcoef(made.prepared[1].theta[-256:], -delta[-256:])[0, 1] > 0.999
     made.close()
     kept.close()
-    assert table_is_radial != older
+    return table_is_radial
+
+
+async def test_an_archive_is_replayed_with_the_rules_of_the_models_description(tmp_path):
+    assert await archive_one_merge(tmp_path)
     again = replay_merges(tmp_path)
     assert (again.difference, again.merges) == (None, 1)
 
 
-@pytest.mark.parametrize("older", [False, True])
-async def test_a_negative_zero_is_replayed_as_the_release_stored_it(older, tmp_path, monkeypatch):
-    def keep_sign(*arguments, **options):
-        new = next_version(*arguments, **options)
-        assert bytes(new.worker_weights[:2]) == bytes(2)
-        return new._replace(worker_weights=memoryview(b"\x00\x80" + bytes(new.worker_weights[2:])))
-
-    if older:
-        monkeypatch.setattr("anabranch.orchestrator.model.backend.next_version", keep_sign)
-    spec = make_spec("kept", rounds={"fragments": 1}, workers={"codec": "fp32", "broadcast": "int4"})
-    layout, kept = layout_for(spec, [("a", (2,))]), Archive(tmp_path, 2**20)
-    made = GlobalModel(spec, Blobs(), layout, archive=kept)
-    made.versions = [await made.upload(Version(np.float32([-0.0, 0]), None))]
-    offer = Offer("w", b"1-0", SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=0))
-    delta = np.float32([1e-4, 1])
-    norms = inspect(layout.fragments[0], delta, max_norm=None)
-    made.local.buffered["w", b"1-0"] = Verified(offer, delta, norms, delta.tobytes())
-    await made.merge(Merge("", 1, 0, 0, ((offer, 1.0),)))
-    made.close()
-    kept.close()
-    again = replay_merges(tmp_path)
-    assert (again.difference, again.merges) == (None, 1)
+async def test_an_archive_of_another_release_is_listed_but_not_verified(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(archive, "VERSION", "9.8.7")
+        await archive_one_merge(tmp_path)
+    with pytest.raises(UsageError, match=r"archive was written by anabranch 9.8.7, .* install 9.8.7 to replay it"):
+        replay_merges(tmp_path)
+    listed = CliRunner().invoke(app, ["replay", "merges", str(tmp_path), "--list"]).stdout
+    updates = [{"sender": "w", "tokens": 8, "weight": 1.0}]
+    assert json.loads(listed) == {"round": 1, "fragment": 0, "version": 1, "updates": updates}
 
 
-@pytest.mark.parametrize(("recorded", "stacked"), [([True], False), ([True, True], True)])
-def test_an_archive_from_before_stacks_is_replayed_without_them(recorded, stacked):
-    rules = archive._merger(make_spec("run"), [archive.LENGTHS, "lift", [], *recorded]).rules
-    assert (rules.truncated, rules.stacked, rules.masked) == (True, stacked, False)
-
-
-@pytest.mark.parametrize(("forms", "float32"), [([], False), ([True] * 3, False), ([True] * 4, True)])
-def test_an_archive_is_replayed_with_the_precision_of_its_release(forms, float32):
-    assert archive._merger(make_spec("run"), [archive.LENGTHS, "lift", [], *forms]).rules.float32 == float32
+@pytest.mark.parametrize("rest", [[], ["medians"], ["medians", "lift", [], True, True, True, True]])
+def test_an_archive_that_names_no_release_needs_the_last_one_that_wrote_such_archives(tmp_path, rest):
+    writer = Segments(tmp_path / archive.FOLDER, 2**20, 0)
+    writer.start(msgpack.packb([archive.RUN, {}, {"fragments": []}, *rest]))
+    writer.close()
+    with pytest.raises(UsageError, match=r"anabranch 0.21.4 or earlier, .* install 0.21.4 to replay it"):
+        replay_merges(tmp_path)

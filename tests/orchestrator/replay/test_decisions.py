@@ -7,7 +7,6 @@ import json
 import zlib
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +21,11 @@ from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.port import Decisions
 from anabranch.orchestrator.core.rounds import credit, outcomes
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.core.stored_state import pack_record
 from anabranch.orchestrator.replay import journal
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.orchestrator.replay.journal import FOLDER, Journal, JournaledCore
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest, unpack
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, RangeRequest
 from anabranch.simulate.engine import Engine
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
@@ -76,9 +74,13 @@ def test_the_same_events_give_the_same_decisions(tmp_path: Path) -> None:
     frames = Counter(frame[0] for frame in read_frames(path))
     events, batches, decisions = frames[journal.EVENT], frames[journal.TAKEN], len(bench.log)
     assert vars(again) == {
-        "difference": None, "segments": 1, "terms": 1, "events": events, "batches": batches, "decisions": decisions,
-        "reworded": 0,
-    }  # fmt: skip
+        "difference": None,
+        "segments": 1,
+        "terms": 1,
+        "events": events,
+        "batches": batches,
+        "decisions": decisions,
+    }
     assert decisions > 30
     assert again.summary == f"identical: {decisions} decisions in {batches} batches over {events} events, 1 term"
     assert progress == [(path, decisions)]
@@ -160,20 +162,6 @@ def change(path: Path, edit: Callable[[list[Any]], None]) -> None:
     path.write_bytes(zlib.compress(b"".join(msgpack.packb(frame) for frame in found)))
 
 
-def test_a_journal_of_a_release_with_fewer_fields_is_the_same_too(tmp_path):
-    def older(frames):
-        for frame in frames:
-            if frame[0] == journal.IMAGE:
-                held = unpack(frame[2])
-                del held["state"]["joiners"]
-                frame[2] = pack_record(held)
-
-    paths = three_segments(tmp_path)
-    for path in paths:
-        change(path, older)
-    assert replay_decisions(paths).difference is None
-
-
 def decided(found: list[list[Any]], kind: str) -> list[Any]:
     """The first recorded decision of this kind."""
     return next(said for frame in found if frame[0] == journal.TAKEN for said in frame[2] if said[0] == kind)
@@ -220,33 +208,25 @@ def test_the_first_difference_is_named(tmp_path: Path, what: str, kind: str, wor
     assert words in json.loads(told.stdout)["difference"], "one document, for other programs"
 
 
-@pytest.mark.parametrize("text_in_checksum", [False, True], ids=["current format", "earlier releases"])
-@pytest.mark.parametrize(("old", "new"), [("old", "new"), ("old " * 300, "new"), ("old", "new " * 300)], ids=len)
-def test_rewording_is_reported_and_a_changed_decision_still_fails(tmp_path, monkeypatch, text_in_checksum, old, new):
+def test_a_reason_may_differ_but_not_the_decision(tmp_path, monkeypatch):
     def refuse_c(reason):
         monkeypatch.setattr(
             credit, "excessive_norm", lambda state, member, *_: reason if member.name == "c" else None
         )
 
-    refuse_c(old)
-    with monkeypatch.context() as patch:
-        if text_in_checksum:
-            patch.setattr(journal, "decision_record", partial(journal.decision_record, reword=str))
-        bench = Recorded(tmp_path)
-        for name in "abc":
-            bench.worker(name)
-        bench.steps(a=2, b=2, c=2)
-        bench.merge(one(do.Merge, [order for name in "cab" for order in bench.contribute(name, 0)]))
-        bench.journal.begin(bench.state, "a segment whose state holds the old wording")
-        bench.journal.close()
-    refuse_c(new)
+    refuse_c("old")
+    bench = Recorded(tmp_path)
+    for name in "abc":
+        bench.worker(name)
+    bench.steps(a=2, b=2, c=2)
+    bench.merge(one(do.Merge, [order for name in "cab" for order in bench.contribute(name, 0)]))
+    bench.journal.close()
+    refuse_c("new")
     paths = segments(tmp_path / FOLDER)
-    again = replay_decisions(paths)
-    assert (again.difference, again.segments) == (None, 2)
-    assert "wording was not compared: it differs in 3 of the reasons" in again.summary
+    assert replay_decisions(paths).difference is None
     refusal = outcomes.RefusedAnswer
     monkeypatch.setattr(outcomes, "RefusedAnswer", lambda tokens, *rest: refusal(tokens + 1, *rest))
-    assert f"Book “{new}” has different content" in replay_decisions(paths).difference
+    assert "Book “new” has different content" in replay_decisions(paths).difference
 
 
 def test_a_segment_that_a_crash_cut_short_is_read_up_to_there(tmp_path: Path) -> None:
@@ -354,6 +334,6 @@ async def goes_on(stored: Stored, rounds: int = 2) -> None:
 
 async def books_closed(stored: Stored, name: str) -> None:
     async def closed() -> bool:
-        return any(event["kind"] == "closed" and event["name"] == name for event in await stored.tape())
+        return any(event["kind"] == "closed" and event["name"] == name for event in await stored.event_log())
 
     await wait_until(closed, f"the books of {name} are closed")

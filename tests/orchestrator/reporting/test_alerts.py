@@ -123,9 +123,12 @@ async def test_they_arrive_though_the_receiver_was_away(
     try:
         await wait_until(lambda: received, "it arrives")
         assert {**received[0], "time": 0} == {
-            **FULL, "status": "firing", "run": "mine", "time": 0,
+            **FULL,
+            "status": "firing",
+            "run": "mine",
+            "time": 0,
             "text": "run mine: the server is 81% full; raise its maxmemory",
-        }  # fmt: skip
+        }
         again = "an alert could not be sent (status 503) and will be retried; check --alert-url"
         assert caplog.messages == [again], "without the address, which may be a secret"
         shown["findings"] = []

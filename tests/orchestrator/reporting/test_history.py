@@ -78,28 +78,57 @@ def test_rates_are_those_of_the_last_half_minute(shown: dict[str, Any]) -> None:
 
 def test_every_figure_stands_under_its_name(shown: dict[str, Any]) -> None:
     member = {
-        **shown["members"][0], "steps": 7, "step_s": 0.1234567, "processed": 70.4, "applied": 50.6, "loss": 2.5,
-        "bytes_sent": 900, "serving": {"pressure": 0.25}, "logged": {"accuracy": 0.5},
-    }  # fmt: skip
+        **shown["members"][0],
+        "steps": 7,
+        "step_s": 0.1234567,
+        "processed": 70.4,
+        "applied": 50.6,
+        "loss": 2.5,
+        "bytes_sent": 900,
+        "serving": {"pressure": 0.25},
+        "logged": {"accuracy": 0.5},
+    }
     other = {**member, "name": "b", "incarnation": 99, "condition": "stuck", "loss": 99.0, "serving": None}
     picture = {
-        **shown, "tokens": 900, "rounds": {"all arrived": 4, "grace expired": 2, "abandoned": 1}, "live": 3,
-        "participating": 2, "goodput": 0.1234567, "memory": 0.76543, "members": [member, other],
+        **shown,
+        "tokens": 900,
+        "rounds": {"all arrived": 4, "grace expired": 2, "abandoned": 1},
+        "live": 3,
+        "participating": 2,
+        "goodput": 0.1234567,
+        "memory": 0.76543,
+        "members": [member, other],
         "data": {"ranges": 10, "epochs": 2, "done": 5},
-    }  # fmt: skip
+    }
     found = RunHistory()
     found.take(picture, BEGAN)
     later = [{**one, "processed": one["processed"] + 30, "bytes_sent": 1000} for one in picture["members"]]
     found.take({**picture, "members": later, "data": None, "goodput": None}, BEGAN + 10)
     assert found.run.columns(RUN) == {
-        "time": [BEGAN, BEGAN + 10], "tokens": [900, 900], "trained": [0, 60], "merged_rounds": [6, 6],
-        "abandoned_rounds": [1, 1], "bytes": [0, 200], "worker_s": [0.0, 30.0], "done": [0.25, None], "live": [3, 3],
-        "participating": [2, 2], "loss": [2.5, 2.5], "goodput": [0.1235, None], "memory": [0.7654, 0.7654],
-    }  # fmt: skip
+        "time": [BEGAN, BEGAN + 10],
+        "tokens": [900, 900],
+        "trained": [0, 60],
+        "merged_rounds": [6, 6],
+        "abandoned_rounds": [1, 1],
+        "bytes": [0, 200],
+        "worker_s": [0.0, 30.0],
+        "done": [0.25, None],
+        "live": [3, 3],
+        "participating": [2, 2],
+        "loss": [2.5, 2.5],
+        "goodput": [0.1235, None],
+        "memory": [0.7654, 0.7654],
+    }
     assert found.members["a"].columns(MEMBER) == {
-        "time": [BEGAN, BEGAN + 10], "steps": [7, 7], "trained": [70, 100], "merged": [51, 51], "loss": [2.5, 2.5],
-        "step_s": [0.12346, 0.12346], "pressure": [0.25, 0.25], "logged": 2 * [{"accuracy": 0.5}],
-    }  # fmt: skip
+        "time": [BEGAN, BEGAN + 10],
+        "steps": [7, 7],
+        "trained": [70, 100],
+        "merged": [51, 51],
+        "loss": [2.5, 2.5],
+        "step_s": [0.12346, 0.12346],
+        "pressure": [0.25, 0.25],
+        "logged": 2 * [{"accuracy": 0.5}],
+    }
     assert found.members["b"].columns(MEMBER)["pressure"] == [None, None]
 
 

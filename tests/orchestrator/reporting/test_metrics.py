@@ -143,9 +143,16 @@ def test_it_is_measured_when_versions_are_adopted() -> None:
 
     def beat(now: float, *adopted: int) -> None:
         said = messages.Progress(
-            incarnation=1, steps=1, step_s=0.1, adopted=list(adopted), held=[0, 0], processed=1, discarded=[0, 0],
-            pending=[0, 0], read=1,
-        )  # fmt: skip
+            incarnation=1,
+            steps=1,
+            step_s=0.1,
+            adopted=list(adopted),
+            held=[0, 0],
+            processed=1,
+            discarded=[0, 0],
+            pending=[0, 0],
+            read=1,
+        )
         metrics.receive(said, now)
 
     merged = {"kind": "merged", "quorum_s": 0.2, "waited_s": 0.0, "merge_s": 3.0, "verdicts": []}

@@ -9,8 +9,10 @@ def status(merges, steps, quorum=1, phase="training"):
     members = [{"incarnation": number, "steps": count, "condition": "live"} for number, count in steps.items()]
     return {
         "rounds": {"all arrived": merges - merges // 2, "grace expired": merges // 2, "abandoned": 7},
-        "members": members, "phase": phase, "settings": {"fragments": 8, "quorum": quorum},
-    }  # fmt: skip
+        "members": members,
+        "phase": phase,
+        "settings": {"fragments": 8, "quorum": quorum},
+    }
 
 
 def measured(*snapshots):

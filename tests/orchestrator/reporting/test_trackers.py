@@ -30,13 +30,22 @@ NAME = "loss/heldout"
 @pytest.mark.parametrize("kind", SINKS)
 def test_a_resumed_run_goes_on_in_the_same_place(kind: str, tmp_path: Path) -> None:
     offline = {
-        "WANDB_MODE": "offline", "TRACKIO_DIR": str(tmp_path), "MLFLOW_TRACKING_URI": tmp_path.as_uri(),
-        "MLFLOW_ALLOW_FILE_STORE": "true", "PYTHONPATH": str(ROOT), "HOME": str(tmp_path),
-    }  # fmt: skip
+        "WANDB_MODE": "offline",
+        "TRACKIO_DIR": str(tmp_path),
+        "MLFLOW_TRACKING_URI": tmp_path.as_uri(),
+        "MLFLOW_ALLOW_FILE_STORE": "true",
+        "PYTHONPATH": str(ROOT),
+        "HOME": str(tmp_path),
+    }
     done = subprocess.run(
         [sys.executable, "-m", "tests.support.tracked", kind],
-        cwd=tmp_path, env={**os.environ, **offline}, capture_output=True, text=True, check=False, timeout=PATIENCE_S,
-    )  # fmt: skip
+        cwd=tmp_path,
+        env={**os.environ, **offline},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stderr.splitlines()[-1]) == [[100, 3.5], [200, 3.0], [300, 2.5]]
 
@@ -44,18 +53,23 @@ def test_a_resumed_run_goes_on_in_the_same_place(kind: str, tmp_path: Path) -> N
 TOLD: dict[str, list[Any]] = {  # each library's words for one loss of the run `mine`, which may go on another day
     "tensorboardX": [
         call.SummaryWriter("here/mine-17", filename_suffix=ANY),
-        call.SummaryWriter().add_scalar(NAME, 3.5, 100), call.SummaryWriter().flush(), call.SummaryWriter().close(),
+        call.SummaryWriter().add_scalar(NAME, 3.5, 100),
+        call.SummaryWriter().flush(),
+        call.SummaryWriter().close(),
     ],
     "wandb": [
-        call.init(project="here", name="mine", id="mine-17", resume="allow"), call.init().define_metric("tokens"),
-        call.init().define_metric("*", step_metric="tokens"), call.init().log({"tokens": 100, NAME: 3.5}),
+        call.init(project="here", name="mine", id="mine-17", resume="allow"),
+        call.init().define_metric("tokens"),
+        call.init().define_metric("*", step_metric="tokens"),
+        call.init().log({"tokens": 100, NAME: 3.5}),
         call.init().finish(),
     ],
     "trackio": [
         call.init(project="here", name="mine-17", resume="allow", auto_log_cpu=False, auto_log_gpu=False),
-        call.init().log({NAME: 3.5}, step=100), call.init().finish(),
+        call.init().log({NAME: 3.5}, step=100),
+        call.init().finish(),
     ],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("package", TOLD)
@@ -169,19 +183,32 @@ def test_a_loss_is_written_though_the_run_went_on_while_it_was_measured(
 
 def test_figures_are_those_of_the_picture() -> None:
     shown = {
-        "live": 3, "participating": 2, "goodput": 0.75, "bytes_sent": 900,
+        "live": 3,
+        "participating": 2,
+        "goodput": 0.75,
+        "bytes_sent": 900,
         "pace": {"merged_per_s": 10.0, "trained_per_s": float("inf"), "rounds_per_min": None},
         "members": [
-            {"loss": 2.0, "condition": "live"}, {"loss": 4.0, "condition": "live"},
-            {"loss": 99.0, "condition": "gone"}, {"loss": None, "condition": "live"},
+            {"loss": 2.0, "condition": "live"},
+            {"loss": 4.0, "condition": "live"},
+            {"loss": 99.0, "condition": "gone"},
+            {"loss": None, "condition": "live"},
         ],
-    }  # fmt: skip
+    }
     assert trackers._figures(shown) == {
-        "loss/workers": 3.0, "speed/tokens_merged_per_s": 10.0, "fleet/live": 3.0, "fleet/participating": 2.0,
-        "fleet/goodput": 0.75, "fleet/sent_bytes": 900.0,
-    }  # fmt: skip
+        "loss/workers": 3.0,
+        "speed/tokens_merged_per_s": 10.0,
+        "fleet/live": 3.0,
+        "fleet/participating": 2.0,
+        "fleet/goodput": 0.75,
+        "fleet/sent_bytes": 900.0,
+    }
     shown |= {"members": [], "pace": {"merged_per_s": math.nan, "trained_per_s": 20.0, "rounds_per_min": 30.0}}
     assert trackers._figures(shown) == {
-        "speed/tokens_trained_per_s": 20.0, "speed/rounds_per_min": 30.0, "fleet/live": 3.0,
-        "fleet/participating": 2.0, "fleet/goodput": 0.75, "fleet/sent_bytes": 900.0,
-    }  # fmt: skip
+        "speed/tokens_trained_per_s": 20.0,
+        "speed/rounds_per_min": 30.0,
+        "fleet/live": 3.0,
+        "fleet/participating": 2.0,
+        "fleet/goodput": 0.75,
+        "fleet/sent_bytes": 900.0,
+    }

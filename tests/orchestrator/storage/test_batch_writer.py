@@ -1,4 +1,4 @@
-"""From a batch of instructions to writes and broadcast messages (what goes to the tape: `test_tape.py`)."""
+"""From a batch of instructions to writes and broadcast messages (what goes to the event log: `test_event_log.py`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import image
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import Version
-from anabranch.orchestrator.reporting.tape import Tape
+from anabranch.orchestrator.reporting.event_log import EventLog
 from anabranch.orchestrator.storage.batch_writer import BatchWriter, in_envelopes
 from anabranch.queue.client.scripts import Transaction
 from anabranch.queue.protocol import messages as msg
@@ -37,7 +37,7 @@ def version(digest: bytes) -> Version:
 
 
 def describe(
-    *instructions: do.Instruction, state: State | None = None, read: str = "", tape: Tape | None = None
+    *instructions: do.Instruction, state: State | None = None, read: str = "", event_log: EventLog | None = None
 ) -> Transaction:
     """`read`: the id of a payload that a checkpoint needs."""
     global_model = SimpleNamespace(
@@ -49,7 +49,7 @@ def describe(
     )
     core = Core(state or State(make_spec(), "bench"))
     batch_writer = BatchWriter(
-        KEYS, core, cast(GlobalModel, global_model), tape or Tape(None), RunRecord(core.state.spec, None)
+        KEYS, core, cast(GlobalModel, global_model), event_log or EventLog(None), RunRecord(core.state.spec, None)
     )
     return batch_writer.describe(Decisions(1, instructions, True), now=0.0)[0]
 
@@ -67,8 +67,8 @@ def operations(transaction: Transaction) -> list[Write]:
 
 
 def written(*instructions: do.Instruction) -> list[Write]:
-    """The writes that instructions add to the transaction, besides tape, broadcasts and the core's own state."""
-    everything = [w for w in operations(describe(*instructions)) if w[1] not in (KEYS.tape, KEYS.broadcast)]
+    """The writes that instructions add to the transaction, besides event log, broadcasts and the core's own state."""
+    everything = [w for w in operations(describe(*instructions)) if w[1] not in (KEYS.event_log, KEYS.broadcast)]
     return [w for w in everything if w[1] != KEYS.state or w[0] not in {"hset", "hdel"}]
 
 
@@ -148,7 +148,7 @@ def test_what_a_checkpoint_still_reads_is_not_deleted_at_once() -> None:
 
 
 def test_describing_a_batch_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("time.time", lambda: 0.0)  # else the tape's remark of when differs now and then
+    monkeypatch.setattr("time.time", lambda: 0.0)  # else the event log's remark of when differs now and then
     bench = Bench()
     bench.worker("a")
     before = image(bench.state)
@@ -165,7 +165,7 @@ def test_what_records_say_of_a_data_range_is_whole_in_all_or_in_none() -> None:
     bench.say("a", msg.RangeRequest(incarnation=number, items=100, fingerprint="ab" * 16, wanted=1, after=0))
     core, global_model = bench.engine.core, SimpleNamespace(prepared={}, versions=[], uncommitted=None, trouble=None)
     batch_writer = BatchWriter(
-        KEYS, core, cast(GlobalModel, global_model), Tape(None), RunRecord(core.state.spec, None)
+        KEYS, core, cast(GlobalModel, global_model), EventLog(None), RunRecord(core.state.spec, None)
     )
 
     def stored() -> set[str]:
@@ -189,7 +189,7 @@ def test_nothing_is_left_of_members_that_a_copy_replaces() -> None:
     core = Core(State(make_spec(), "bench"))
     global_model = SimpleNamespace(versions=[])
     batch_writer = BatchWriter(
-        KEYS, core, cast(GlobalModel, global_model), Tape(None), RunRecord(core.state.spec, None)
+        KEYS, core, cast(GlobalModel, global_model), EventLog(None), RunRecord(core.state.spec, None)
     )
     opening = operations(batch_writer.opening(None, restored=[7]))
     removed = [arguments for name, _, arguments in opening if name == "hdel"]
@@ -205,7 +205,7 @@ def test_a_copy_that_is_put_back_is_stored_whole() -> None:
     state.members[1].account.applied[:], state.departed_books = [5, 0], [[1, 0, 2], [0, 0, 0]]
     global_model = SimpleNamespace(versions=[version(b"1" * 32), version(b"2" * 32)])
     batch_writer = BatchWriter(
-        KEYS, Core(state), cast(GlobalModel, global_model), Tape(None), RunRecord(state.spec, None)
+        KEYS, Core(state), cast(GlobalModel, global_model), EventLog(None), RunRecord(state.spec, None)
     )
     writes = operations(batch_writer.opening("this life", restored=[], broadcast=7, replaced=[lost]))
     booked = ("1:0:applied", 5, "departed:0:applied", 1, "departed:0:lost", 2)
@@ -221,20 +221,20 @@ def test_a_copy_that_is_put_back_is_stored_whole() -> None:
 def test_after_an_end_in_order_no_server_is_suspected() -> None:
     core = Core(State(make_spec(), "bench"))
     batch_writer = BatchWriter(
-        KEYS, core, cast(GlobalModel, SimpleNamespace()), Tape(None), RunRecord(core.state.spec, None)
+        KEYS, core, cast(GlobalModel, SimpleNamespace()), EventLog(None), RunRecord(core.state.spec, None)
     )
     assert ("hdel", KEYS.state, ("server",)) in operations(batch_writer.parting())
 
 
 def test_while_the_file_cannot_be_written_the_stream_keeps_its_events() -> None:
-    def shortened(tape: Tape) -> list[str]:
-        writes = operations(describe(do.Note("a is back", "back"), tape=tape))
-        return [name for name, key, _ in writes if key == KEYS.tape]
+    def shortened(event_log: EventLog) -> list[str]:
+        writes = operations(describe(do.Note("a is back", "back"), event_log=event_log))
+        return [name for name, key, _ in writes if key == KEYS.event_log]
 
-    tape = Tape(None)
-    assert shortened(tape) == ["xadd", "trim"]
-    tape.failing = True
-    assert shortened(tape) == ["xadd"]
+    event_log = EventLog(None)
+    assert shortened(event_log) == ["xadd", "trim"]
+    event_log.failing = True
+    assert shortened(event_log) == ["xadd"]
 
 
 # --- messages ---------------------------------------------------------------------------------------------

@@ -351,7 +351,7 @@ async def test_whoever_asked_is_told_why_there_is_no_checkpoint(
         await schedule.finish()
     told = [events.get_nowait() for _ in range(events.qsize())]
     due = [Saved("", why, "", False)] if missing in ("room", "right") else []
-    assert told == [*due, Saved("", why, "asked for", False), Saved("", why, "", True)]
+    assert told == [*due, Saved("", why, "asked for", False, not due), Saved("", why, "", True, not due)]
     assert [record.levelname for record in caplog.records] == ["WARNING"] * len(due), "only the first failure"
 
 

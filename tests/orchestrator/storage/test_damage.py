@@ -90,7 +90,7 @@ class Stage:
             assert run.versions() == self.versions, damage
             np.testing.assert_array_equal(run.theta(0), self.theta)
             if from_copy is not None:
-                reasons = [event["reason"] for event in await run.taped("timeline", int(from_copy))]
+                reasons = [event["reason"] for event in await run.logged_events("timeline", int(from_copy))]
                 assert from_copy == any("restored from" in reason for reason in reasons), (damage, reasons)
 
             async def shown() -> bool:
@@ -179,7 +179,7 @@ async def test_a_damaged_ledger(stage: Stage, field: str, value: str) -> None:
     await each(stage, damage, [f"{field} = {value!r}"])
 
 
-@pytest.mark.parametrize("name", ["spec", "state", "ledger", "broadcast", "tape", "control", "epoch"])
+@pytest.mark.parametrize("name", ["spec", "state", "ledger", "broadcast", "event_log", "control", "epoch"])
 async def test_a_key_of_another_type_or_none(stage: Stage, name: str) -> None:
     key = getattr(stage.keys, name)
     needed = name in ("spec", "state", "ledger")
@@ -229,7 +229,7 @@ async def test_a_standby_outlives_a_state_that_is_none(run_url: str, run_name: s
         await run.redis.set(run.keys.state, "junk")
         second = Synchronizer(run.url)
         task = asyncio.create_task(second.run(), name="second")
-        await wait_until(lambda: run.tape("timeline"), "the leader noticed")
+        await wait_until(lambda: run.event_log("timeline"), "the leader noticed")
         await wait_until(lambda: run.versions() == versions or second.core is not None, "it is led again")
         assert not task.done()
         second.end()
@@ -245,7 +245,7 @@ async def test_a_leader_whose_run_is_damaged_goes_on_from_what_it_holds(run_url:
         await run.redis.delete(run.keys.ledger)
         await run.redis.set(run.keys.ledger, "junk")
         await run.command("resume")
-        assert "this synchronizer's memory" in (await run.taped("timeline"))[-1]["reason"]
+        assert "this synchronizer's memory" in (await run.logged_events("timeline"))[-1]["reason"]
         await wait_until(lambda: run.versions() >= versions, "it leads again")
         assert run.theta(0).shape == theta.shape
         await run.reach(max(versions) + 1)

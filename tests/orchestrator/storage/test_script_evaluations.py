@@ -9,9 +9,13 @@ from tests.support.harness import bench, make_spec
 from tests.support.wait import wait_until
 
 JOB = {
-    "items": 64, "fingerprint": "a" * 16, "wanted": 1, "after": 0, "recipe": messages.JobRecipe(steps=1000, batch=4),
+    "items": 64,
+    "fingerprint": "a" * 16,
+    "wanted": 1,
+    "after": 0,
+    "recipe": messages.JobRecipe(steps=1000, batch=4),
     "capacity": messages.Capacity(least=1, most=4, grain=1, items_per_s=1.0, alone_per_s=1.0),
-}  # fmt: skip
+}
 
 
 class Script:
@@ -59,7 +63,7 @@ async def test_checkpoints_wait_for_their_scores_and_the_first_report_counts(run
         best = await script.best(-60.0)
         await wait_until(lambda: len(script.checkpoints.listed) == 2, "the others are pruned")
         assert (best.location, best.loss, run.state.heldout) == (written[0], None, [])
-        notes = [event["reason"] for event in await run.taped("evaluated", 6)]
+        notes = [event["reason"] for event in await run.logged_events("evaluated", 6)]
     assert len(notes) == 6
     assert notes[0].startswith("score -60.0000 (lower is better) at ")
 

@@ -25,9 +25,14 @@ def test_of_a_member_all_its_lives_are_told():
     shown = {"run": "mine", "members": [lives[1], lives[3]], "departed": lives[:3], "ledger": ledger}
     curves = {name: [figure] for name, figure in zip(MEMBER, row, strict=True)}
     assert answers.one_member(leader, shown, "box") == {
-        "run": "mine", "name": "box", "here": [lives[3]], "departed": [lives[2], lives[0]], "ledger": ledger[1],
-        "history": curves, "job": None,
-    }  # fmt: skip
+        "run": "mine",
+        "name": "box",
+        "here": [lives[3]],
+        "departed": [lives[2], lives[0]],
+        "ledger": ledger[1],
+        "history": curves,
+        "job": None,
+    }
     nothing = {"run": "mine", "job": None, "here": [], "departed": [], "ledger": None}
     assert answers.one_member(leader, shown, "old") == {**nothing, "name": "old", "history": curves}
     assert answers.one_member(leader, shown, "nobody") is None
@@ -54,7 +59,7 @@ async def test_events_are_asked_for_page_by_page(run_url):
     redis = connect(url, name="test")
     for number in range(1, 7):
         event = {"id": number, "kind": "merged" if number == 4 else "joined", "reason": "x"}
-        await redis.xadd(leader.keys.tape, {"e": pack(event)})
+        await redis.xadd(leader.keys.event_log, {"e": pack(event)})
     await redis.aclose()
     joined = answers.chooser(("joined",), "", rare=False)
 

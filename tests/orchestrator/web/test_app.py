@@ -20,13 +20,12 @@ import pytest
 from aiohttp import ClientResponse, ClientSession
 from yarl import URL
 
-from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.errors import CommandRefused, ServerError
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
-from anabranch.orchestrator.reporting.tape import ROUTINE
+from anabranch.orchestrator.reporting.event_log import ROUTINE
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web import answers
 from anabranch.orchestrator.web import app as page
@@ -117,7 +116,7 @@ async def next_event(response: ClientResponse) -> Sent:
 
 
 async def next_of(response: ClientResponse, kind: str) -> Sent:
-    async with compat.timeout(PATIENCE_S):
+    async with asyncio.timeout(PATIENCE_S):
         while (event := await next_event(response)).kind != kind:
             pass
     return event
@@ -138,7 +137,7 @@ async def test_the_page_and_its_files(run_url: str, run_name: str) -> None:
                 assert not re.search(r"https?://|\bstyle=|<style|\bon\w+=|<script>", body), "the policy forbids these"
 
 
-def test_page_and_tape_agree_on_what_is_routine() -> None:
+def test_page_and_event_log_agree_on_what_is_routine() -> None:
     found = re.search(r"const ROUTINE = new Set\((\[.*\])\)", (STATIC / "known.js").read_text())
     assert found
     assert set(json.loads(found[1])) == ROUTINE
@@ -350,7 +349,7 @@ def test_numbers_in_a_query_are_whole_and_bounded() -> None:
     assert answers.number("5000", "after", 7, most=9000) == 5000
 
 
-async def test_what_is_asked_of_events_reaches_the_tape_and_why_it_cannot_be_read_the_asker(
+async def test_what_is_asked_of_events_reaches_the_event_log_and_why_it_cannot_be_read_the_asker(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[tuple[Any, ...]] = []
@@ -446,20 +445,20 @@ async def test_the_history_outlives_a_leader(run_url: str, run_name: str, monkey
 # --- events -----------------------------------------------------------------------------------------------
 
 
-async def test_events_deliver_status_and_tape_and_resume(run_url: str, run_name: str) -> None:
+async def test_events_deliver_status_and_event_log_and_resume(run_url: str, run_name: str) -> None:
     async with served(run_url, run_name) as shown:
         url = shown.address + "api/stream"
         async with shown.http.get(url) as response:
             assert response.content_type == "text/event-stream"
-            tape = await next_of(response, "tape")
+            event_log = await next_of(response, "tape")
             status = await next_of(response, "status")
             later = await next_of(response, "tape")
-        numbers = [event["number"] for event in tape.data]
+        numbers = [event["number"] for event in event_log.data]
         assert numbers == list(range(numbers[0], numbers[-1] + 1))
-        assert all(event["reason"] and event["kind"] and event["time"] for event in tape.data)
+        assert all(event["reason"] and event["kind"] and event["time"] for event in event_log.data)
         assert status.data["run"] == run_name
         assert later.data[0]["number"] == numbers[-1] + 1
-        async with shown.http.get(url, headers={"Last-Event-ID": tape.identity}) as response:
+        async with shown.http.get(url, headers={"Last-Event-ID": event_log.identity}) as response:
             resumed = await next_of(response, "tape")
         assert resumed.data[0]["number"] == numbers[-1] + 1, "goes on where the page stopped"
 
@@ -595,13 +594,13 @@ async def test_control_needs_the_token_and_acts(run_url: str, run_name: str) -> 
         assert await shown.control("format", TOKEN) == 404
         async with shown.http.get(shown.address + "api/control/pause") as response:
             assert response.status == 405, "a link or an image cannot pause a run"
-        assert shown.run.tape("announced") == []
+        assert shown.run.event_log("announced") == []
         assert await shown.control("pause", TOKEN) == 202
         await wait_until(lambda: shown.run.state.paused and not shown.run.state.rounds, "the run is paused")
         assert (await shown.status())["phase"] == "paused"
         await wait_until(
-            lambda: "paused (by page)" in {event["reason"] for event in shown.run.tape("announced")},
-            "it is on the tape",
+            lambda: "paused (by page)" in {event["reason"] for event in shown.run.event_log("announced")},
+            "it is in the event log",
         )
         versions = shown.run.versions()
         assert await shown.control("resume", TOKEN) == 202

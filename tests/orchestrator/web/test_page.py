@@ -234,7 +234,7 @@ async def test_the_measured_sync_interval_stands_beside_h(browser: Browser, run_
 
 
 @pytest.mark.release
-async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str, run_name: str) -> None:
+async def test_the_event_log_can_be_filtered_and_held(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
         await run.reach(1)
@@ -262,7 +262,7 @@ async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str,
                 rows = await shown.rows("#events li")  # The page keeps 300 events, so the list may not grow.
                 return any("merged" in line and line not in held for line in rows)
 
-            await wait_until(newest, "the tape goes on")
+            await wait_until(newest, "the event log goes on")
             assert await shown.ask("document.activeElement.id") == "filter", "redrawing takes no focus away"
             assert shown.complaints == []
 
@@ -379,7 +379,7 @@ async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, ru
             await shown.until("[data-action=drop]", "Really drop?")
             await shown.confirm("drop")
             await shown.until("#control-said", "needs the run's control token")
-            assert run.tape("announced") == []
+            assert run.event_log("announced") == []
             await shown.page.fill("#token", "secret")
             await shown.confirm("drop")
             await shown.until("#control-said", "drop: sent")
@@ -639,9 +639,17 @@ async def test_a_finished_job_stays_a_success_after_the_host_has_exited(browser,
 
 async def test_an_unchanged_loop_shows_its_measured_speed_up_and_shares(browser, run_url, run_name, monkeypatch):
     job = {
-        "stage": "training", "step": 700, "steps": None, "batch": 64, "batches": {}, "spares": [], "discount": 0.72,
-        "speedup": 1.43, "is_measured": True, "shares": {"gpu1": 0.69, EVIL: 0.7},
-    }  # fmt: skip
+        "stage": "training",
+        "step": 700,
+        "steps": None,
+        "batch": 64,
+        "batches": {},
+        "spares": [],
+        "discount": 0.72,
+        "speedup": 1.43,
+        "is_measured": True,
+        "shares": {"gpu1": 0.69, EVIL: 0.7},
+    }
     status = answers.current_status
     monkeypatch.setattr(answers, "current_status", lambda *arguments: status(*arguments) | {"job": job})
     async with (
@@ -665,13 +673,20 @@ def host(monkeypatch) -> dict[str, Any]:
 def listed(number: int, **changes: Any) -> dict[str, Any]:
     settings = {"script": "train.py", "model": "org/base", "batch": "8", "learning rate": f"{number}e-05"}
     return {
-        "number": number, "state": "finished", "current": False, "began": 1.8e9 + 900 * number, "seconds": 312.4,
-        "speedup": 1.84, "metric": {"name": "held-out loss", "value": 1 / number}, "workers": ["a-3f2c", "b-91aa"],
-        "settings": settings, "change": f"learning rate is {number}e-05 here" if number > 1 else "",
+        "number": number,
+        "state": "finished",
+        "current": False,
+        "began": 1.8e9 + 900 * number,
+        "seconds": 312.4,
+        "speedup": 1.84,
+        "metric": {"name": "held-out loss", "value": 1 / number},
+        "workers": ["a-3f2c", "b-91aa"],
+        "settings": settings,
+        "change": f"learning rate is {number}e-05 here" if number > 1 else "",
         "export": f"anabranch export runs/run/jobs/{number} weights",
         "curve": [[tenth / 10, 1 / number + 2 * 0.6**tenth] for tenth in range(11)],
         "heldout": [[0.5, 1.5 / number], [1.0, 1 / number]],
-    } | changes  # fmt: skip
+    } | changes
 
 
 @asynccontextmanager

@@ -93,7 +93,7 @@ async def test_prometheus_scrapes_a_run_and_an_alert_fires(run_url: str, run_nam
                 async with http.get(f"http://127.0.0.1:{port}/api/v1/{path}", params=query) as answer:
                     found: dict[str, Any] = (await answer.json())["data"]
                     return list(found.get("result", found.get("alerts", [])))
-            except (aiohttp.ClientError, ValueError, KeyError):
+            except aiohttp.ClientError, ValueError, KeyError:
                 return []
 
         async def scraped() -> bool:
@@ -104,9 +104,11 @@ async def test_prometheus_scrapes_a_run_and_an_alert_fires(run_url: str, run_nam
             return "no worker" in {alert["labels"].get("kind") for alert in await ask("alerts")}
 
         command = [
-            program, f"--config.file={tmp_path}/prometheus.yaml", f"--storage.tsdb.path={tmp_path}/data",
+            program,
+            f"--config.file={tmp_path}/prometheus.yaml",
+            f"--storage.tsdb.path={tmp_path}/data",
             f"--web.listen-address=127.0.0.1:{port}",
-        ]  # fmt: skip
+        ]
         quiet = asyncio.subprocess.DEVNULL
         prometheus = await asyncio.create_subprocess_exec(*command, stdout=quiet, stderr=quiet)
         try:

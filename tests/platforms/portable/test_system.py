@@ -1,4 +1,4 @@
-"""Processes, signals, locks and clocks behave alike on all systems."""
+"""Processes, signals and locks behave alike on all systems."""
 
 import subprocess
 import sys
@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from anabranch._util.system import clocks, locks, memory
+from anabranch._util.system import locks, memory
 
 LAUNCHER = """
 import os, sys, threading, time
@@ -39,18 +39,8 @@ for _ in range(3000):
 """
 
 
-def test_the_clock_resolves_a_short_step():
-    ticks = []
-    for _ in range(20):
-        began = clocks.monotonic()
-        while (now := clocks.monotonic()) == began:
-            pass
-        ticks.append(now - began)
-    assert min(ticks) < 1e-4
-
-
 def test_the_memory_is_known():
-    assert 1e8 < memory.installed_bytes() < 1e14
+    assert 1e6 < memory.resident_bytes() < memory.installed_bytes() < 1e14
 
 
 def test_a_lock_excludes_others_and_leaves_its_file_usable(tmp_path):

@@ -8,7 +8,7 @@ import time
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
 _OFF_S = float(os.environ.get("ANABRANCH_TEST_CLOCK_S", "0"))
 _time, _time_ns, _datetime = time.time, time.time_ns, datetime.datetime

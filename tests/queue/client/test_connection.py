@@ -16,7 +16,6 @@ import uvloop
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import NoPermissionError
 
-from anabranch._util import compat
 from anabranch.errors import ServerChanged, ServerError, ServerUnreachable, UnsuitableServer
 from anabranch.queue.client import connection as module
 from anabranch.queue.client.connection import OUTAGE, ServerInstance, ValueSizeLimit, connect, value_limit
@@ -253,13 +252,15 @@ async def test_who_may_not_name_a_connection_has_one_without(plainly: bool) -> N
     ("said", "limit"),
     [
         ({b"proto-max-bulk-len": b"1000000"}, ValueSizeLimit(1_000_000, "proto-max-bulk-len")),
-        ({"proto-max-bulk-len": "1000000", "client-query-buffer-limit": "1000000"},
-         ValueSizeLimit(1_000_000 - 64 * 1024, "client-query-buffer-limit")),
+        (
+            {"proto-max-bulk-len": "1000000", "client-query-buffer-limit": "1000000"},
+            ValueSizeLimit(1_000_000 - 64 * 1024, "client-query-buffer-limit"),
+        ),
         ({"proto-max-bulk-len": "0"}, None),
         ({}, None),
         (OSError(), None),
     ],
-)  # fmt: skip
+)
 async def test_the_longest_value_that_a_server_takes(said: Any, limit: ValueSizeLimit | None) -> None:
     class Server:
         async def config_get(self, *names: str) -> Any:
@@ -306,7 +307,7 @@ async def test_a_whole_run_works_on_redis_7(tmp_path: Path) -> None:
             for name in ("a", "b"):
                 run.add(name, Pace(step_s=0.003))
             await run.reach(3)
-            assert run.tape("rejected") == []
+            assert run.event_log("rejected") == []
             assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
@@ -320,5 +321,5 @@ def test_writing_to_a_connection_that_was_just_lost_is_an_outage(run_url, loops)
             with pytest.raises(OUTAGE):
                 await lost.send_command("PING")
 
-    with compat.Runner(loop_factory=loops) as runner:
+    with asyncio.Runner(loop_factory=loops) as runner:
         runner.run(write())

@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 import redis
 
-from anabranch._util import compat
 from anabranch.commands.doctor import examine
 from anabranch.errors import ServerError, ServerUnreachable
 from anabranch.orchestrator.synchronizer import Synchronizer
@@ -130,7 +129,7 @@ async def test_one_that_never_answers_is_given_up_in_time(run_url: str, monkeypa
     url = RunUrl.parse(run_url)
     redis = connect(url, name="test")
     monkeypatch.setattr(redis, "info", asyncio.Event().wait)
-    async with compat.timeout(10):
+    async with asyncio.timeout(10):
         with pytest.raises(ServerUnreachable, match="no answer in 0 s"):
             await check_server(redis, url)
     await redis.aclose()

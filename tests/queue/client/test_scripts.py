@@ -14,6 +14,7 @@ from redis.exceptions import OutOfMemoryError
 from anabranch.errors import Fenced, ServerChanged
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.scripts import (
+    LEASE_SUFFIX,
     FencedWriter,
     PayloadMissing,
     Transaction,
@@ -67,7 +68,7 @@ def test_payloads_in_other_slots_are_no_part_of_a_transaction(keys: Keys, home: 
 async def _furnish(redis: Redis, keys: Keys) -> None:
     async with redis.pipeline(transaction=False) as pipe:
         pipe.hset(keys.ledger, mapping={"count": "5", "word": "five", "huge": "9" * 20, "old": "1"})
-        pipe.xadd(keys.tape, {"e": b"x"}, id="1-1")
+        pipe.xadd(keys.event_log, {"e": b"x"}, id="1-1")
         for number in range(300):
             pipe.xadd(keys.control, {"m": b"x"}, id=f"{number + 1}-1")
         pipe.xadd(keys.contributions("w"), {"m": b"x"}, id="1-1")
@@ -93,8 +94,8 @@ WRITES: dict[str, Fill] = {
     "hincrby": lambda t: t.hincrby(t.keys.ledger, "count", 2),
     "hdel": lambda t: t.hdel(t.keys.ledger, ["old"]),
     "broadcast": lambda t: t.broadcast(b"envelope", 100),
-    "xadd": lambda t: t.xadd(t.keys.tape, {"e": b"y"}),
-    "xdel": lambda t: t.xdel(t.keys.tape, [b"1-1"]),
+    "xadd": lambda t: t.xadd(t.keys.event_log, {"e": b"y"}),
+    "xdel": lambda t: t.xdel(t.keys.event_log, [b"1-1"]),
     "trim": lambda t: t.trim(t.keys.control, 100),
     "drop_if_empty": lambda t: t.drop_if_empty(t.keys.contributions("w")),
     "set": lambda t: t.set(t.keys.spec, b"after"),
@@ -109,9 +110,9 @@ CHECKS: dict[str, Fill] = {
 FAILING: dict[str, tuple[Fill, str]] = {
     "a chunk is missing": (lambda t: t.require_blob(GONE), r"missing .*blob:_:cc:0"),
     "a field is present": (lambda t: t.require_absent(t.keys.ledger, "count"), "ledger already has count"),
-    "a stream instead of a hash": (lambda t: t.hset(t.keys.tape, {"a": 1}), "tape is a stream, expected hash"),
+    "a stream instead of a hash": (lambda t: t.hset(t.keys.event_log, {"a": 1}), "tape is a stream, expected hash"),
     "a hash instead of a stream": (lambda t: t.xadd(t.keys.ledger, {"a": 1}), "ledger is a hash, expected stream"),
-    "a stream instead of a string": (lambda t: t.set(t.keys.tape, b""), "tape is a stream, expected string"),
+    "a stream instead of a string": (lambda t: t.set(t.keys.event_log, b""), "tape is a stream, expected string"),
     "a string instead of a hash": (lambda t: t.hincrby(t.keys.spec, "a", 1), "spec is a string, expected hash"),
     "a word is not counted up": (lambda t: t.hincrby(t.keys.ledger, "word", 1), "ledger word is not an integer"),
     "an unknown operation": (lambda t: t._add("frobnicate", t.keys.spec), "unknown operation frobnicate"),
@@ -422,7 +423,7 @@ async def test_the_lease_runs_out_unless_renewed(redis: Redis, keys: Keys, write
 
     await wait_until(gone, "the lease ran out")
     await writer.renew(LONG_S)  # nobody else took it meanwhile: still the leader
-    assert await redis.get(keys.lease) == b"one"
+    assert await redis.get(keys.lease) == f"one{LEASE_SUFFIX}".encode()
     assert 0 < await redis.pttl(keys.lease) <= LONG_S * 1000
 
 
@@ -440,7 +441,7 @@ async def test_a_fenced_leader_cannot_release_its_successors_lease(
     await FencedWriter(redis, keys, "two").acquire(LONG_S)
     with pytest.raises(Fenced):
         await writer.renew(0)
-    assert await redis.get(keys.lease) == b"two"
+    assert await redis.get(keys.lease) == f"two{LEASE_SUFFIX}".encode()
 
 
 async def test_whoever_asks_again_begins_another_epoch(redis: Redis, keys: Keys, writer: FencedWriter) -> None:

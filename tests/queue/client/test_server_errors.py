@@ -234,17 +234,23 @@ def test_a_refusal_is_one_line_with_a_remedy(error: ResponseError, remedy: str) 
     [
         (AuthenticationError("invalid password"), "the server rejected the password: invalid password"),
         (RedisConnectionError("max number of clients reached"), "the server accepts no more clients (maxclients)"),
-        (RedisConnectionError("[SSL] certificate verify failed: expired. (_ssl.c:1)"),
-         "is not trusted here (expired): end the URL with &ssl_ca_certs=FILE"),
-        (RedisConnectionError("[SSL] certificate verify failed: not valid for 'box'. (_ssl.c:1)"),
-         "is not trusted here (not valid for 'box'): name the host in the URL as its certificate does"),
+        (
+            RedisConnectionError("[SSL] certificate verify failed: expired. (_ssl.c:1)"),
+            "is not trusted here (expired): end the URL with &ssl_ca_certs=FILE",
+        ),
+        (
+            RedisConnectionError("[SSL] certificate verify failed: not valid for 'box'. (_ssl.c:1)"),
+            "is not trusted here (not valid for 'box'): name the host in the URL as its certificate does",
+        ),
         (ReadOnlyError("You can't write"), "the server refuses writes: it is a replica, by a fail-over or the URL"),
-        (ResponseError(f"something\n {'x' * 200}"),
-         f"the server is temporarily refusing commands: something {'x' * 110}",),
+        (
+            ResponseError(f"something\n {'x' * 200}"),
+            f"the server is temporarily refusing commands: something {'x' * 110}",
+        ),
         (RedisConnectionError("refused"), "Redis does not answer"),
         (OSError("refused"), "Redis does not answer"),
     ],
-)  # fmt: skip
+)
 def test_an_outage_is_one_sentence(error: Exception, says: str) -> None:
     assert says in words(error)
     unknown = words(error) == "Redis does not answer"
@@ -375,7 +381,7 @@ async def test_a_worker_without_a_permission_ends_with_an_error_of_ours(
 async def test_a_key_of_another_type_is_named(server_factory: ServerFactory, run_name: str) -> None:
     async with bench(f"{server_factory().url}?run={run_name}", make_spec(run_name)) as run:
         await run.redis.set(run.keys.control, "not a stream")
-        await wait_until(lambda: run.tape("trouble") or run.synchronizer.core, "it goes on")
+        await wait_until(lambda: run.event_log("trouble") or run.synchronizer.core, "it goes on")
         with pytest.raises(CommandRefused, match=r"XADD .*:control: WRONGTYPE .*rename or delete"):
             await command(run.url, "pause")
 
@@ -393,13 +399,13 @@ async def test_who_waits_for_nothing_gets_a_line_for_an_outage_too(server_factor
     await redis.aclose()
 
 
-@pytest.mark.parametrize("words", [("orchestrator",), ("worker",), ("status",), ("pause",)], ids=" ".join)
+@pytest.mark.parametrize("words", [("synchronizer",), ("worker",), ("status",), ("pause",)], ids=" ".join)
 async def test_the_command_line_says_it_in_one_line(
     server_factory: ServerFactory, run_name: str, words: tuple[str, ...]
 ) -> None:
     server = server_factory()
     url = await limited(server, run_name, "~*", "&*", "+@all", "-evalsha", "-get")
-    extra = ("--no-page",) if words == ("orchestrator",) else ()
+    extra = ("--no-page",) if words == ("synchronizer",) else ()
     with process(*words, url, *extra) as child:
         said, _ = child.communicate(timeout=PATIENCE_S)
     assert child.returncode == 2

@@ -13,7 +13,6 @@ import redis.asyncio
 from redis.exceptions import BusyLoadingError, ClusterDownError, MovedError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from anabranch._util import compat
 from anabranch.errors import InvitationOver, UnsuitableServer
 from anabranch.queue.client import cluster
 from anabranch.queue.client.cluster import Slot, following, following_plainly
@@ -56,7 +55,7 @@ AFTER = view(line(A, 5, flags="master,fail"), line(B, 6, ALL), line(C, 3, "1"))
 
 
 async def found(slot: Slot, nodes: Nodes) -> Address:
-    async with compat.timeout(PATIENCE_S):
+    async with asyncio.timeout(PATIENCE_S):
         return await slot.find(nodes)
 
 
@@ -244,7 +243,7 @@ async def test_a_silent_node_is_waited_for_as_long_as_it_has_the_run(monkeypatch
         raise TimeoutError("of its own")
 
     line: Any = Waiting(B)
-    async with compat.timeout(PATIENCE_S):
+    async with asyncio.timeout(PATIENCE_S):
         with pytest.raises(RedisConnectionError, match="the run has moved to another node"):
             await cluster.Following._unless_moved(line, never())
     assert line.done == ["looked", "looked", "left"]

@@ -8,7 +8,7 @@ import pytest
 from redis.asyncio import Redis
 
 from anabranch.errors import ReplyTooLong, UsageError
-from anabranch.queue.client.streams import START, StreamReader, last_id, order, send_command, setting
+from anabranch.queue.client.streams import START, StreamReader, last_id, order, send_command
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import RunSpec
@@ -40,14 +40,12 @@ VALUES = {"rounds.adaptive": False, "rounds.inner_steps": "auto", "serving.polic
 async def test_every_setting_that_can_change_travels(redis: Redis, run_name: str) -> None:
     keys, spec = Keys(run_name), RunSpec()
     for key, now in spec.mutable().items():
-        key, value = setting(spec, key, VALUES.get(key, now))
+        value = VALUES.get(key, now)
         await send_command(redis, keys, "set", key=key, value=value)
         [(_, fields)] = await redis.xrevrange(keys.control, count=1)
         told = messages.decode(fields[b"m"], run_name)
         assert isinstance(told, messages.Command)
         assert spec.changed(told.key, told.value) == spec.changed(key, value)
-    assert spec.changed(*setting(spec, "rounds.adaptive", False)).rounds.adaptive is False
-    assert spec.changed(*setting(spec, "rounds.adaptive", True)).rounds.adaptive is True
     with pytest.raises(UsageError, match=r"set rounds.quorum = \{\}: a number, a text or a list of numbers"):
         await send_command(redis, keys, "set", key="rounds.quorum", value={})
 

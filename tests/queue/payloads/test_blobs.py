@@ -199,6 +199,12 @@ async def test_a_deleted_blob_leaves_nothing(redis: Redis, keys: Keys, blobs: Re
     assert await redis.exists(*chunk_keys(keys, claim)) == 0
 
 
+async def test_several_blobs_are_deleted_together(blobs: RedisBlobs) -> None:
+    claims = [await blobs.put(owner, payload(2 * CHUNK), "fp32", TTL_S) for owner in "vwx"]
+    await blobs.delete(*claims[:2])
+    assert [await blobs.has(claim) for claim in claims] == [False, False, True]
+
+
 async def test_large_payloads_are_hashed_off_the_loop(
     redis: Redis, keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,9 +107,9 @@ def test_a_message_of_another_run_is_refused() -> None:
         decode(data, RUN)
 
 
-@pytest.mark.parametrize("schema", [0, 18, 99, "1", True, 1.0, None])
+@pytest.mark.parametrize("schema", [0, messages.SCHEMA + 1, 99, "1", True, 1.0, None])
 def test_another_schema_names_what_to_install(schema: object) -> None:
-    with pytest.raises(SchemaMismatch, match=r"reads 1 to 17: install the same release everywhere"):
+    with pytest.raises(SchemaMismatch, match=rf"has schema {messages.SCHEMA}: install the same release everywhere"):
         decode(envelope(s=schema), RUN)
 
 
@@ -148,9 +148,17 @@ def test_what_is_no_map_is_refused(data: bytes) -> None:
 
 
 PROGRESS = {
-    "incarnation": 1, "steps": 1, "step_s": 0.1, "loss": 1.0, "adopted": [0], "held": [1],
-    "processed": 1, "discarded": [0], "pending": [1], "read": 1,
-}  # fmt: skip
+    "incarnation": 1,
+    "steps": 1,
+    "step_s": 0.1,
+    "loss": 1.0,
+    "adopted": [0],
+    "held": [1],
+    "processed": 1,
+    "discarded": [0],
+    "pending": [1],
+    "read": 1,
+}
 
 
 def test_a_plain_report_is_taken() -> None:
@@ -208,16 +216,6 @@ def test_nobody_says_more_than_others_can_show(kind: str, others: dict[str, Any]
         decode(envelope({**others, field: most + most[:1]}, t=kind, s=schema), RUN)
 
 
-@pytest.mark.parametrize(("kind", "field"), [(kind, field) for kind in TYPES for field in TYPES[kind].since])
-def test_what_an_older_schema_does_not_have_is_not_said_in_it(kind: str, field: str) -> None:
-    older = TYPES[kind].since[field] - 1
-    with pytest.raises(MalformedMessage, match=rf"{kind}\.{field}: not in schema {older}"):
-        decode(envelope({field: 1}, t=kind, s=older), RUN)
-    required = {name: None for name, each in TYPES[kind].model_fields.items() if each.is_required()}
-    said = encode(TYPES[kind].model_construct(**required, **{field: 1}), RUN, older)
-    assert field not in msgpack.unpackb(msgpack.unpackb(said)["b"])
-
-
 @pytest.mark.parametrize("tokens", [0, -1, 2**40 + 1])
 def test_a_contribution_has_at_least_one_token_and_no_absurd_number(tokens: int) -> None:
     claim = messages.Claim(
@@ -226,9 +224,17 @@ def test_a_contribution_has_at_least_one_token_and_no_absurd_number(tokens: int)
     figures = messages.Figures(processed=0, discarded=0, pending=0)
     with pytest.raises(ValidationError, match="tokens"):
         messages.Contribution(
-            incarnation=1, fragment=0, timeline="", base=0, base_digest=bytes(32), round=1, tokens=tokens, steps=1,
-            figures=figures, claim=claim,
-        )  # fmt: skip
+            incarnation=1,
+            fragment=0,
+            timeline="",
+            base=0,
+            base_digest=bytes(32),
+            round=1,
+            tokens=tokens,
+            steps=1,
+            figures=figures,
+            claim=claim,
+        )
 
 
 def test_a_role_that_there_is_not_is_refused() -> None:
@@ -275,10 +281,10 @@ def test_what_a_member_sent_as_claims_may_be_anything(said: Any) -> None:
         messages.read_claims(messages.pack(said), "fragments")
 
 
-def test_a_contribution_is_known_by_its_parcel_or_by_its_base() -> None:
+def test_a_contribution_is_known_by_its_push_or_by_its_base() -> None:
     """As verdicts have it, and as outcomes are remembered."""
-    for parcel, key, number in ((0, (3, 7, 0), 7), (5, (3, 0, 5), 5)):
-        said = messages.Contribution.model_construct(fragment=3, base=7, parcel=parcel)
+    for push, key, number in ((0, (3, 7, 0), 7), (5, (3, 0, 5), 5)):
+        said = messages.Contribution.model_construct(fragment=3, base=7, parcel=push)
         assert (said.key, said.number) == (key, number)
 
 

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.queue.protocol.record_changes import (
     NEW_PREFIX,
-    WHOLE_EVERY_S,
     RecordChanges,
     applied,
     difference,
@@ -52,27 +51,24 @@ def test_what_changed_and_what_was_give_what_is(old: Any, new: Any) -> None:
 
 def test_little_is_stored_while_little_changes() -> None:
     held, records = Hash(), RecordChanges(pack)
-    whole = held.put(records.fields("core", LONG, 0.0, whole=True))
-    for second in range(1, int(WHOLE_EVERY_S)):
+    whole = held.put(records.fields("core", LONG, whole=True))
+    for second in range(1, 60):
         value = {**LONG, "now": float(second), "members": {7: {"steps": second}}}
-        assert held.put(records.fields("core", value, float(second), whole=False)) < whole / 10
+        assert held.put(records.fields("core", value, whole=False)) < whole / 10
         assert held.value == value
-    value = {**LONG, "now": WHOLE_EVERY_S}
-    assert held.put(records.fields("core", value, WHOLE_EVERY_S, whole=False)) == whole, "for those who read only it"
 
 
 def test_much_that_is_new_is_stored_as_a_whole() -> None:
     held, records = Hash(), RecordChanges(pack)
-    held.put(records.fields("core", LONG, 0.0, whole=True))
+    held.put(records.fields("core", LONG, whole=True))
     value = {**LONG, "departed": [{"name": f"x{n}", "applied": 2.0} for n in range(50)]}
-    assert records.fields("core", value, 1.0, whole=False) == {"core": pack(value)}
+    assert records.fields("core", value, whole=False) == {"core": pack(value)}
 
 
 def test_changes_of_another_whole_are_left_aside() -> None:
-    """A leader of the release before writes no changes, and leaves those that it finds."""
     held, records = Hash(), RecordChanges(pack)
-    held.put(records.fields("core", LONG, 0.0, whole=True))
-    held.put(records.fields("core", {**LONG, "now": 1.0}, 1.0, whole=False))
+    held.put(records.fields("core", LONG, whole=True))
+    held.put(records.fields("core", {**LONG, "now": 1.0}, whole=False))
     held.fields[b"core"] = pack({**LONG, "now": 5.0})
     assert held.value["now"] == 5.0
     for damage in (b"", b"\xc1", pack(7), pack([b"", {}]), pack([b"x" * 8, {"now": 3}])):

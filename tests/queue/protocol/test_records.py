@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from anabranch._util import compat
 from anabranch.errors import MalformedMessage
 from anabranch.model import layout_for
 from anabranch.queue.payloads.blobs import make_claim
@@ -150,17 +149,19 @@ async def test_a_frozen_node_does_not_hide_the_runs_of_the_others(monkeypatch: p
     monkeypatch.setattr(records, "whole_cluster", nodes)
     monkeypatch.setattr(records, "NODE_S", 0.01)
     nobody: Any = None
-    async with compat.timeout(PATIENCE_S):
+    async with asyncio.timeout(PATIENCE_S):
         assert await records.runs_there(nobody) == ["there"]
 
 
-async def test_the_tape_is_read_from_either_end_page_by_page(redis: Redis, run_name: str) -> None:
+async def test_the_event_log_is_read_from_either_end_page_by_page(redis: Redis, run_name: str) -> None:
     keys = Keys(run_name)
     for number in range(1, 8):
-        await redis.xadd(keys.tape, {"e": pack({"id": number, "kind": ["even", "odd"][number % 2], "reason": ""})})
-        await redis.xadd(keys.tape, {"e": b"\xc1"})  # is left out
+        await redis.xadd(
+            keys.event_log, {"e": pack({"id": number, "kind": ["even", "odd"][number % 2], "reason": ""})}
+        )
+        await redis.xadd(keys.event_log, {"e": b"\xc1"})  # is left out
     for page in (1, 3, 14, 1000):
-        later = await records.read_tape(redis, keys, 2, page)
+        later = await records.read_event_log(redis, keys, 2, page)
         assert [event["id"] for event in later] == [3, 4, 5, 6, 7]
         found, before = list[list[int]](), ""
         while not found or before:

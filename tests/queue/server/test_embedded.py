@@ -399,18 +399,29 @@ async def test_before_its_start_nothing_can_be_said_of_a_server(tmp_path: Path) 
 def test_every_setting_of_a_server_is_written_down(tmp_path: Path, kept: bool) -> None:
     everywhere = {
         "rdbcompression": "no",
-        "dir": str(tmp_path), "logfile": f"{tmp_path}/valkey.log", "loglevel": "notice", "daemonize": "no",
-        "io-threads": "1", "save": "", "maxmemory-policy": "noeviction", "repl-backlog-size": str(256 << 20),
+        "dir": str(tmp_path),
+        "logfile": f"{tmp_path}/valkey.log",
+        "loglevel": "notice",
+        "daemonize": "no",
+        "io-threads": "1",
+        "save": "",
+        "maxmemory-policy": "noeviction",
+        "repl-backlog-size": str(256 << 20),
         "client-output-buffer-limit": f"replica {embedded._replica_bytes()} 0 0",
-    }  # fmt: skip
+    }
     if kept:
         server = EmbeddedServer(ServerOptions(tmp_path, unix_socket=True, password="secret"))
         server._socket = tmp_path / "socket"
         own = {
-            "port": "0", "protected-mode": "no", "appendonly": "yes", "appendfsync": "everysec",
-            "auto-aof-rewrite-min-size": str(aof.MAX_BYTES), "unixsocket": f"{tmp_path}/socket",
-            "unixsocketperm": "700", "aclfile": f"{tmp_path}/{access.USERS_FILE}",
-        }  # fmt: skip
+            "port": "0",
+            "protected-mode": "no",
+            "appendonly": "yes",
+            "appendfsync": "everysec",
+            "auto-aof-rewrite-min-size": str(aof.MAX_BYTES),
+            "unixsocket": f"{tmp_path}/socket",
+            "unixsocketperm": "700",
+            "aclfile": f"{tmp_path}/{access.USERS_FILE}",
+        }
     else:
         server = EmbeddedServer(ServerOptions(tmp_path, "::", 7000, appendfsync="off", maxmemory_bytes=5))
         own = {"port": "7000", "protected-mode": "yes", "bind": "::", "maxmemory": "5"}

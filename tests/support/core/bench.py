@@ -10,7 +10,7 @@ import copy
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
@@ -27,9 +27,6 @@ TOKENS = 100  # per step
 BEAT_S = 0.5  # heartbeat_s is 1.0
 
 Adoption = Literal["overwrite", "blend", "rebase"]
-
-I = TypeVar("I", bound=do.Instruction)  # noqa: E741
-M = TypeVar("M", bound=msg.Message)
 
 
 def make_spec(adoption: Adoption = "rebase", **rounds: Any) -> RunSpec:
@@ -52,24 +49,24 @@ def claim(owner: str, digest: bytes = b"d" * 32) -> msg.Claim:
     return msg.Claim(owner=owner, id="ab", bytes=4, chunk_bytes=1024, codec="bf16", hashes=[b"h" * 32], digest=digest)
 
 
-def only(kind: type[I], instructions: Iterable[do.Instruction]) -> list[I]:
+def only[I: do.Instruction](kind: type[I], instructions: Iterable[do.Instruction]) -> list[I]:
     """The instructions of one kind."""
     return [i for i in instructions if isinstance(i, kind)]
 
 
-def one(kind: type[I], instructions: Iterable[do.Instruction]) -> I:
+def one[I: do.Instruction](kind: type[I], instructions: Iterable[do.Instruction]) -> I:
     """The only instruction of a kind; fails if there is none or more than one."""
     found = only(kind, instructions)
     assert len(found) == 1, f"{len(found)} × {kind.__name__}, expected one"
     return found[0]
 
 
-def told(kind: type[M], instructions: Iterable[do.Instruction]) -> list[M]:
+def told[M: msg.Message](kind: type[M], instructions: Iterable[do.Instruction]) -> list[M]:
     """The messages of one kind that members are told."""
     return [tell.message for tell in only(do.Send, instructions) if isinstance(tell.message, kind)]
 
 
-def told_one(kind: type[M], instructions: Iterable[do.Instruction]) -> M:
+def told_one[M: msg.Message](kind: type[M], instructions: Iterable[do.Instruction]) -> M:
     found = told(kind, instructions)
     assert len(found) == 1, f"{len(found)} × {kind.__name__} told, expected one"
     return found[0]
@@ -277,7 +274,7 @@ class Bench:
         """Its envelope is read."""
         return self.send(ev.Received(offer.sender, offer.entry, offer.message))
 
-    def fetched(self, offer: ev.Offer, length: float | None = None) -> list[do.Instruction]:
+    def fetched(self, offer: ev.Offer, length: float = 0.0) -> list[do.Instruction]:
         """Its payload is verified. `length`: as it was measured."""
         return self.send(ev.Fetched(offer.message.incarnation, offer.sender, offer.entry, length))
 

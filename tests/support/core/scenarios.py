@@ -42,7 +42,7 @@ WHAT = (
     *("again",) * 4,
     *("junk",) * 3,
     *("network",) * 2,
-    *("parcel",) * 2,
+    *("push",) * 2,
     *("wait", "die", "wake", "leave", "quorum", "pause", "failover", "return"),
 )
 ADOPTIONS: tuple[Adoption, ...] = ("overwrite", "rebase")

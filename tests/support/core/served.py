@@ -49,10 +49,13 @@ class Fleet:
     spec: RunSpec | None = None  # instead of `settings`, `quorum` and `adoption`
 
     def __post_init__(self) -> None:
-        spec = self.spec or parse_spec({
-            "rounds": {"fragments": 4, "quorum": self.quorum}, "workers": {"adoption": self.adoption},
-            "serving": {"every_s": EVERY_S, **self.settings},
-        })  # fmt: skip
+        spec = self.spec or parse_spec(
+            {
+                "rounds": {"fragments": 4, "quorum": self.quorum},
+                "workers": {"adoption": self.adoption},
+                "serving": {"every_s": EVERY_S, **self.settings},
+            }
+        )
         layout = tiny_layout(spec.rounds.fragments)
         theta = [NumpyStore(layout).initial(fragment.index) for fragment in layout.fragments]
         self.world = _Listening(spec, layout, theta, self.end)

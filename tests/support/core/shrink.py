@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shortest(plan: list[T], fails: Callable[[list[T]], bool]) -> list[T]:
+def shortest[T](plan: list[T], fails: Callable[[list[T]], bool]) -> list[T]:
     """A part of `plan`, in its order, that still fails, and none of whose steps can be left out."""
     size = max(1, len(plan) // 2)
     while True:

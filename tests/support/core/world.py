@@ -115,7 +115,7 @@ class World:
         match work:
             case do.Fetch(offer=offer):
                 dice, who = self.random.random(), (offer.message.incarnation, offer.sender, offer.entry)
-                result: ev.Event = ev.Fetched(*who)
+                result: ev.Event = ev.Fetched(*who, 0.0)
                 if dice < 0.2:
                     result = ev.FetchFailed(*who, "gone" if dice < 0.1 else "not finite", gone=dice < 0.1)
                 self._later(self.random.randrange(32), result)
@@ -191,15 +191,15 @@ class World:
         assert merged.version == self.versions[merged.fragment], "versions are contiguous"
         self._check_verdicts(merged.verdicts)
         for verdict in merged.verdicts:
-            assert verdict.parcel or verdict.base == merged.version - 1
+            assert verdict.push_number or verdict.base == merged.version - 1
             if verdict.applied:
-                key = (verdict.incarnation, verdict.fragment, verdict.base, verdict.parcel)
+                key = (verdict.incarnation, verdict.fragment, verdict.base, verdict.push_number)
                 assert key not in self.applied, "applied twice"
                 self.applied.add(key)
 
     def _check_verdicts(self, verdicts: list[msg.Verdict]) -> None:
         for verdict in verdicts:
-            key = (verdict.incarnation, verdict.fragment, verdict.base, verdict.parcel)
+            key = (verdict.incarnation, verdict.fragment, verdict.base, verdict.push_number)
             assert key not in self.booked, "booked twice"
             self.booked.add(key)
 
@@ -211,7 +211,7 @@ class World:
                 assert not (what == "ledger mismatch" and details.get("name") != "mallory"), reason
                 if what == "rejected":
                     self.seen[reason.partition(":")[0]] += 1
-            case do.Send(on_tape=kind, message=message, reason=reason):
+            case do.Send(logged_as=kind, message=message, reason=reason):
                 self.seen[kind] += 1
                 if isinstance(message, msg.Merged):
                     self.seen[message.closed] += 1
@@ -254,7 +254,7 @@ class World:
                 self._report(life)
                 self._answer(life)
                 if life.distant:
-                    self._send_parcel(life, amount % FRAGMENTS)
+                    self._send_push(life, amount % FRAGMENTS)
 
     def do_join(self, name: str, amount: int) -> None:
         """A process starts under this name; one that was there before is killed first if `amount` is large."""
@@ -295,11 +295,11 @@ class World:
         if name in self.lives:
             self.lives[name].transfer_s = (0.0, 0.01, 2.0, 20.0)[amount % 4]
 
-    def do_parcel(self, name: str, amount: int) -> None:
+    def do_push(self, name: str, amount: int) -> None:
         """Sends work by itself, whether or not it is distant."""
         life = self.lives.get(name)
         if life is not None and name != "mallory" and life.incarnation:
-            self._send_parcel(life, amount % FRAGMENTS)
+            self._send_push(life, amount % FRAGMENTS)
 
     def do_decline(self, name: str, _amount: int) -> None:
         life = self.lives.get(name)
@@ -441,7 +441,7 @@ class World:
                     keep = self._keeps and not life.books.was_refused(told.fragment) and self.random.random() < 0.75
                     life.books.adopt(told.fragment, told.version, keep=keep)
             case msg.Resend(incarnation=incarnation) if incarnation == life.incarnation:
-                for sent in [s for s in life.sent if s.key == (told.fragment, told.base, told.parcel)][-1:]:
+                for sent in [s for s in life.sent if s.key == (told.fragment, told.base, told.push_number)][-1:]:
                     self._send(life, sent)
             case msg.Closed(incarnations=incarnations) if life.incarnation in incarnations:
                 self._start(life.name)
@@ -469,7 +469,7 @@ class World:
             said = self._contribution(life, fragment, snapshot.base, round_, snapshot.tokens)
             self._send(life, said.model_copy(update={"steps": snapshot.steps, "figures": snapshot.figures}))
 
-    def _send_parcel(self, life: Life, fragment: int) -> None:
+    def _send_push(self, life: Life, fragment: int) -> None:
         if life.books.pushable_tokens(fragment):
             work = life.books.take_push(fragment)
             said = self._contribution(life, fragment, work.base, 0, work.tokens)

@@ -7,6 +7,7 @@ version merges all of them. Then the final bits are those of a plain loop, howev
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import os
@@ -20,7 +21,7 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from anabranch._util import compat, faults
+from anabranch._util import faults
 from anabranch.merge.average import merge_fragment, token_weight
 from anabranch.merge.codecs import decode, encode
 from anabranch.merge.names import COARSE, Codec
@@ -118,10 +119,10 @@ def _follow(client: Client, script: Script) -> None:
     post = client.connection.post
     tokens = script.tokens(client.identity.name)
 
-    async def post_as_scripted(message: messages.Message, schema: int) -> None:
+    async def post_as_scripted(message: messages.Message) -> None:
         if isinstance(message, messages.Contribution):
             message = message.model_copy(update={"tokens": tokens, "steps": 1})
-        await post(message, schema)
+        await post(message)
 
     def hears_as_scripted(life: Incarnation) -> None:
         receive = life._on_call
@@ -151,7 +152,7 @@ async def scripted_workers(url: RunUrl, script: Script) -> AsyncIterator[dict[st
 @asynccontextmanager
 async def at_work(workers: dict[str, SyntheticWorker]) -> AsyncIterator[None]:
     """Workers in this process until the block ends; then they vanish without a word."""
-    async with compat.TaskGroup() as group:
+    async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(worker.run(), name=f"worker {name}") for name, worker in workers.items()]
         try:
             yield
@@ -173,17 +174,17 @@ Merged = Mapping[tuple[int, int], Sequence[str]]
 """Whose contributions are in a fragment's version."""
 
 
-def merged_of(tape: Sequence[dict[str, Any]], workers: dict[str, SyntheticWorker]) -> Merged:
-    """What the tape says of that."""
+def merged_of(event_log: Sequence[dict[str, Any]], workers: dict[str, SyntheticWorker]) -> Merged:
+    """What the event log says of that."""
     names = {worker.client.incarnation: name for name, worker in workers.items()}
     return {
         (event["fragment"], event["version"]): [names[v["incarnation"]] for v in event["verdicts"] if v["applied"]]
-        for event in tape
+        for event in event_log
         if event["kind"] == "merged"
     }
 
 
-def odd(tape: Iterable[dict[str, Any]], merged: Merged) -> list[dict[str, Any]]:
+def odd(event_log: Iterable[dict[str, Any]], merged: Merged) -> list[dict[str, Any]]:
     """Events that nothing explains. Whom a call after a new timeline did not name comes late for that version."""
 
     def is_odd(event: dict[str, Any]) -> bool:
@@ -191,7 +192,7 @@ def odd(tape: Iterable[dict[str, Any]], merged: Merged) -> list[dict[str, Any]]:
             return event["name"] in merged.get((event["fragment"], event["base"] + 1), [event["name"]])
         return event["kind"] in ("gone", "ledger mismatch")
 
-    return [event for event in tape if is_odd(event)]
+    return [event for event in event_log if is_odd(event)]
 
 
 def expected_bits(spec: RunSpec, script: Script, merged: Merged | None = None) -> list[Bits]:
@@ -241,8 +242,8 @@ class Stored:
         core = await self.core()
         return [fragment["version"] for fragment in core["fragments"]] if core is not None else []
 
-    async def tape(self) -> list[dict[str, Any]]:
-        entries: Any = await self.redis.xrange(self.keys.tape)
+    async def event_log(self) -> list[dict[str, Any]]:
+        entries: Any = await self.redis.xrange(self.keys.event_log)
         return [messages.unpack(fields[b"e"]) for _, fields in entries]
 
     async def bits(self) -> list[Bits]:
@@ -283,10 +284,10 @@ async def stored_run(url: RunUrl) -> AsyncIterator[Stored]:
 REFUSALS = frozenset({"rejected", "refused", "turned away", "ledger mismatch", "trouble", "gone", "resend"})
 
 
-def check_tape(tape: Sequence[dict[str, Any]], script: Script, *, resent: bool = False) -> None:
+def check_event_log(event_log: Sequence[dict[str, Any]], script: Script, *, resent: bool = False) -> None:
     """Versions are contiguous, everything is applied once, nothing is refused. `resent`: payloads were lost, and may
     have been asked for again."""
-    merged = [event for event in tape if event["kind"] == "merged"]
+    merged = [event for event in event_log if event["kind"] == "merged"]
     check_versions(merged)
     assert len(merged) == FRAGMENTS * script.last
     verdicts = [verdict for event in merged for verdict in event["verdicts"]]
@@ -294,7 +295,7 @@ def check_tape(tape: Sequence[dict[str, Any]], script: Script, *, resent: bool =
     assert all(verdict["applied"] for verdict in verdicts)
     refusals = [
         f"{event['kind']}: {event['reason']}"
-        for event in tape
+        for event in event_log
         if event["kind"] in REFUSALS - {"resend" if resent else ""}
     ]
     assert not refusals, "; ".join(refusals[:5])
@@ -460,16 +461,16 @@ async def scripted_training(url: str, run: str, directory: Path, tensors: int = 
         script.last = max(await stored.versions()) + 2
         await stored.reach(script.last)
         await adopted_by_all(workers, script.last)
-        merged = merged_of(made.tape("merged"), workers)
+        merged = merged_of(made.event_log("merged"), workers)
         if tensors == FEW:
             assert await stored.bits() == expected_bits(spec, script, merged)
-        check_versions(made.tape("merged"))
+        check_versions(made.event_log("merged"))
         assert not imbalances(await stored.booked(), workers)
-        assert not odd(made.synchronizer.tape.recent, merged)
+        assert not odd(made.synchronizer.event_log.recent, merged)
 
 
 async def merges_again(run: Bench) -> None:
-    version = max(event["version"] for event in run.tape("merged"))
+    version = max(event["version"] for event in run.event_log("merged"))
     await wait_until(lambda: min(run.versions(), default=0) > version, "the run merges again")
 
 

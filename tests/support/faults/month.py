@@ -34,7 +34,6 @@ from anabranch.queue.server.embedded import EmbeddedServer
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SharedItems, SyntheticWorker, decay
 from tests.support.faults.growth import Meter, descriptors, folder_bytes, resident_bytes
 from tests.support.faults.results import progress
-from tests.support.notes import add_note
 from tests.support.wait import wait_until
 
 RESIDENTS = ("anna", "bert")
@@ -103,7 +102,7 @@ class Month:
             sys.executable,
             "-m",
             "anabranch",
-            "orchestrator",
+            "synchronizer",
             str(self.url),
             "--dir",
             str(self.folder / "run"),
@@ -164,8 +163,8 @@ class Month:
             await wait_until(lambda: self.merged > before, f"something is merged after {after}", STILL_S)
         except AssertionError as error:
             with suppress(Exception):
-                add_note(error, f"status: {(await status(self.url))['findings']}")
-            add_note(error, (self.folder / "synchronizer.log").read_text()[-3000:])
+                error.add_note(f"status: {(await status(self.url))['findings']}")
+            error.add_note((self.folder / "synchronizer.log").read_text()[-3000:])
             raise
         self.longest_still = max(self.longest_still, (time.monotonic() - began, after))
 

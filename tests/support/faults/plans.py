@@ -12,7 +12,7 @@ from tests.support.harness import make_spec, shipped_spec
 LEASE_S = 0.4
 HEARTBEAT_S = 0.4
 PACES = {"ada": Pace(0.004, 64), "bob": Pace(0.007, 65), "cyd": Pace(0.012, 66), "dan": Pace(0.02, 67)}
-FAR, FAR_PACE = "eve", Pace(0.01, 68)  # behind a slow network: it sends parcels
+FAR, FAR_PACE = "eve", Pace(0.01, 68)  # behind a slow network: it sends pushes
 FAR_RATE = "1Mbit"  # a fragment takes a quarter of a second
 
 WEIGHTS: dict[str, float] = {

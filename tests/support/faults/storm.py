@@ -25,14 +25,13 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
-from anabranch._util import compat
 from anabranch._util.recordings import segments
 from anabranch.errors import MemberRefused, ServerUnreachable
 from anabranch.orchestrator.core.ledger import COLUMNS
 from anabranch.orchestrator.core.stored_state import core_record
 from anabranch.orchestrator.replay import journal
 from anabranch.orchestrator.replay.decisions import replay_decisions
-from anabranch.orchestrator.reporting.tape import FILE_NAME
+from anabranch.orchestrator.reporting.event_log import FILE_NAME
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
@@ -139,17 +138,17 @@ class Storm:
     # --- watching
 
     async def observe(self) -> None:
-        """Read the tape and the state again and again, and bring back lives that were killed."""
+        """Read the event log and the state again and again, and bring back lives that were killed."""
         while self._tending:
             with suppress(RedisError, OSError, TimeoutError):
-                async with compat.timeout(2.0):
+                async with asyncio.timeout(2.0):
                     await self._look()
             if self._tending:  # not ended meanwhile: what was killed for good would come back, and lead
                 self._tend()
             await asyncio.sleep(0.03)  # a beat of the observer, not a wait for anything
 
     async def _look(self) -> None:
-        entries: Any = await self.redis.xrevrange(self.keys.tape, count=150)
+        entries: Any = await self.redis.xrevrange(self.keys.event_log, count=150)
         for _, fields in reversed(entries):
             self.watch.event(messages.unpack(fields[b"e"]))
         if (core := await stored_core(self.redis, self.keys)) is not None:
@@ -334,7 +333,7 @@ class Storm:
         for _ in range(50):
             try:
                 return await action()
-            except (RedisError, OSError):
+            except RedisError, OSError:
                 await asyncio.sleep(0.05)  # the server was just started again
         return await action()
 
@@ -399,7 +398,7 @@ class Storm:
             found = await orphans(run.redis, run.keys)
             assert not found, f"blobs that nobody names never run out: {found[:4]}"
         for place in self.places:
-            self._read_tape_file(place.directory)
+            self._read_event_log_file(place.directory)
             if journals := segments(place.directory / journal.FOLDER):  # a short storm may never let it lead
                 again = await asyncio.to_thread(replay_decisions, journals)
                 assert again.difference is None, f"{place.directory.name} decides otherwise now: {again.difference}"
@@ -440,7 +439,7 @@ class Storm:
                     found.append(f"{name}, fragment {fragment}: the worker counts {settled}, booked are {booked}")
         return found
 
-    def _read_tape_file(self, directory: Path) -> None:
+    def _read_event_log_file(self, directory: Path) -> None:
         for line in (directory / FILE_NAME).read_text().splitlines():
             with suppress(ValueError):  # a crash cut it short
                 event = json.loads(line)

@@ -15,7 +15,7 @@ from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.synthetic import SyntheticWorker
 from tests.support.harness import each_life, stored_claims
 
-#: Events that would mean that something is wrong; the tape must have none of them.
+#: Events that would mean that something is wrong; the event log must have none of them.
 UNEXPECTED = frozenset({"ledger mismatch", "trouble", "orphaned"})
 
 
@@ -29,7 +29,7 @@ class Watch:
 
     bits: dict[tuple[str, int, int], bytes] = field(default_factory=dict)  # timeline, fragment, version: digest
     merged: dict[tuple[str, int, int], Any] = field(default_factory=dict)  # the same: what was applied
-    parcels: dict[tuple[str, int, int, int], tuple[str, int, int]] = field(default_factory=dict)  # where each is in
+    pushes: dict[tuple[str, int, int, int], tuple[str, int, int]] = field(default_factory=dict)  # where each is in
     kinds: Counter[str] = field(default_factory=Counter)
     noted: list[str] = field(default_factory=list)  # refusals and the like, for the report
     timelines: list[str] = field(default_factory=list)  # with why each began
@@ -54,7 +54,7 @@ class Watch:
         each_life(worker.client, watched)
 
     def event(self, event: dict[str, Any]) -> None:
-        """One of the tape; the same one may be seen many times."""
+        """One of the event log; the same one may be seen many times."""
         who = (event["id"], event["time"], event["kind"], event["reason"])
         if who in self._seen:
             return
@@ -80,12 +80,12 @@ class Watch:
             self.broken.append(f"{name} was committed twice: {self.merged[name]}, {applied}")
         if len({incarnation for incarnation, *_ in applied}) != len(applied):
             self.broken.append(f"{name} applied a contribution twice: {applied}")
-        if any(base != event["version"] - 1 for _, base, _, parcel in applied if not parcel):
+        if any(base != event["version"] - 1 for _, base, _, push in applied if not push):
             self.broken.append(f"{name} applied a contribution on another base: {applied}")
-        for incarnation, _, _, parcel in applied:
-            key = (event["timeline"], event["fragment"], incarnation, parcel)
-            if parcel and self.parcels.setdefault(key, name) != name:
-                self.broken.append(f"{name} applied a parcel again that was in {self.parcels[key]}: {applied}")
+        for incarnation, _, _, push in applied:
+            key = (event["timeline"], event["fragment"], incarnation, push)
+            if push and self.pushes.setdefault(key, name) != name:
+                self.broken.append(f"{name} applied a push again that was in {self.pushes[key]}: {applied}")
 
     def core(self, core: dict[str, Any]) -> None:
         """The stored record of the core."""

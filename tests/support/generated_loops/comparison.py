@@ -45,7 +45,8 @@ def compare(features, fleet):
     refusals = [worker.refusal for worker in workers if worker.refusal]
     if refusals:
         return Outcome("stops", [], refusals[0])
-    faults = [*_faults_of_model(alone, workers), *_faults_of_course(features, workers)]
+    moved = {name: sum(worker.moved[name] for worker in workers) for name in workers[0].moved}
+    faults = [*faults_of_model(alone, moved), *_faults_of_course(features, workers)]
     obstacle = workers[0].known(OBSTACLE)
     if obstacle is not None:
         return Outcome("falls back", faults, Obstacle.numbered(obstacle).name)
@@ -66,10 +67,11 @@ def _may_lose_count(features):
     return "memory" in features.skips and features.sources not in ("one", "by epoch")
 
 
-def _faults_of_model(alone, workers):
+def faults_of_model(alone, weights):
+    """Say where the `weights`, by name, are further from those of the script `alone` than local steps excuse."""
     spare_steps = SPARE_STEPS + UNPROVEN_SKIPS * ("memory" in alone.features.skips)
     for name, parameter in alone.model.named_parameters():
-        moved = sum(worker.moved[name] for worker in workers) / -RATE
+        moved = weights[name] / -RATE
         wanted = parameter.detach() / -RATE
         if name == "mismatch":
             assert not wanted

@@ -30,7 +30,7 @@ SKIPS = "skipped batches"
 
 
 class Fleet(NamedTuple):
-    """The first worker leads, and the last one has the smallest GPU."""
+    """The first worker leads, and the last one has the smallest GPU. One without turns is a spare."""
 
     turns: tuple[int, ...] = (1, 1)
     passes: float = 1.0
@@ -109,7 +109,6 @@ class Worker(Inert):
     """It is also the worker's link, session and facts. `facts` has the position and value of each."""
 
     has_weights = True
-    can_take_turns = True
     job = None
 
     def __init__(self, fleet, number, facts):
@@ -184,9 +183,9 @@ class Worker(Inert):
         if self._heard(OBSTACLE) is not None:
             counts = {1: 1}
         others = {n: self.position for n in counts if n != self.incarnation and not self._heard(f"left {n}")}
-        counts = {number: counts[number] for number in counts if number in (self.incarnation, *others)}
+        counts = {n: count for n, count in counts.items() if count and n in (self.incarnation, *others)}
         trains = self.incarnation in counts
-        turns = turns_of(counts, self.incarnation, self._fleet.passes) if trains and others else None
+        turns = turns_of(counts, self.incarnation, self._fleet.passes) if trains and len(counts) > 1 else None
         return LoopStatus(part=self._batch * trains, turns=turns, others=others, is_lead=self.incarnation == 1)
 
     @torch.no_grad()

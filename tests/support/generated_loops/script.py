@@ -294,10 +294,7 @@ class Script:
                 except torch.cuda.OutOfMemoryError:
                     continue
                 if len(self.losses) % features.accumulation == 0:
-                    self._weigh()
-                    for optimizer in self._optimizers:
-                        optimizer.step()
-                    self.model.zero_grad()
+                    self._step()
             if features.evaluates:
                 self.model.eval()
                 with torch.no_grad():
@@ -325,6 +322,12 @@ class Script:
             self._state = outputs.detach()
         (loss / features.accumulation + weighed_term).backward()
         self.losses.append(loss.item())
+
+    def _step(self):
+        self._weigh()
+        for optimizer in self._optimizers:
+            optimizer.step()
+        self.model.zero_grad()
 
     def _weighed_term(self, inputs, outputs):
         weighing = self.features.weighing

@@ -1,6 +1,7 @@
 """An authority of the tests' own, for servers and clients that speak TLS."""
 
 import datetime
+import inspect
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -13,18 +14,21 @@ class Authority:
     def __init__(self, folder, name="authority"):
         self._folder, self._name = folder, x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self.file = self._write(
-            name, self._sign(self._name, self._key, x509.BasicConstraints(ca=True, path_length=0))
-        )
+        uses = dict.fromkeys(inspect.signature(x509.KeyUsage).parameters, False) | {"key_cert_sign": True}
+        extensions = x509.BasicConstraints(ca=True, path_length=0), x509.KeyUsage(**uses)
+        self.file = self._write(name, self._sign(self._name, self._key, *extensions))
 
-    def _sign(self, name, key, extension):
-        now = datetime.datetime.now(datetime.timezone.utc)
+    def _sign(self, name, key, *extensions):
+        """Python verifies certificates strictly, and so needs all of these extensions."""
+        now = datetime.datetime.now(datetime.UTC)
         day = datetime.timedelta(days=1)
         made = x509.CertificateBuilder(
             self._name, name, key.public_key(), x509.random_serial_number(), now - day, now + day
         )
         identifier = x509.SubjectKeyIdentifier.from_public_key(self._key.public_key())
-        made = made.add_extension(extension, critical=False)
+        for extension in extensions:
+            made = made.add_extension(extension, critical=not isinstance(extension, x509.SubjectAlternativeName))
+        made = made.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         return made.add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False
         ).sign(self._key, hashes.SHA256())

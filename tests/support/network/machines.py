@@ -143,7 +143,7 @@ class Machines:
         require(system_path("rsync"), "rsync")
         for key in ("key", "host-key"):
             _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key)
-        base_python = Path(sys._base_executable).resolve()  # Python 3.10 names the link in the virtual environment.
+        base_python = Path(sys._base_executable).resolve()
         _run(base_python, "-m", "venv", "--without-pip", folder / "env")
         [packages] = folder.glob("env/lib/*/site-packages")
         (packages / "tests.pth").write_text(f"{sysconfig.get_path('purelib')}\n{rare_collections.START_UP}")

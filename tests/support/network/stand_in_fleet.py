@@ -25,7 +25,6 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
-from anabranch._util import compat
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
 from anabranch.hook import earlier_files, late_url, marks
 from anabranch.host.run_setup.run_directory import RunDirectory
@@ -175,7 +174,7 @@ class Fleet:
 
     def launch(self, *arguments: str, on=None, trust=False, sent=(), ignored=(), **options) -> int:
         def run(screen):
-            compat.run(recovery.before_next_launch(self.project, screen))
+            asyncio.run(recovery.before_next_launch(self.project, screen))
             machines = {name: name for name in on or self.boxes}
             plan = LaunchRecord(command=["python", "train.py", *arguments], machines=machines, **options)
             plan.python = "python"
@@ -191,7 +190,7 @@ class Fleet:
             )
             with opened(launch_folder, screen) as launch:
                 self._controller = controller.Controller(launch, attaches=False, request=None)
-                return compat.run(self._controller.run())
+                return asyncio.run(self._controller.run())
 
         return self._command(run)
 
@@ -201,7 +200,7 @@ class Fleet:
         if not active:
             return None
         assert active[0].lock()
-        return self._command(lambda screen: compat.run(recovery.attach(active[0], screen, stops=False)))
+        return self._command(lambda screen: asyncio.run(recovery.attach(active[0], screen, stops=False)))
 
     def _command(self, run) -> int:
         screen = self._screen = Screen()
@@ -424,11 +423,11 @@ class Fleet:
                 await reach("mirror", worker.machine)
                 if self.is_laptop_full:
                     raise OSError(errno.ENOSPC, "No space left on device")
-                return parcel.read(count)
+                return transfer.read(count)
 
             with ExitStack() as stack:
-                parcel = finished_files.Parcel(worker.machine.worker_path(worker.name), stack)
-                yield parcel.pack(**request), read
+                transfer = finished_files.Transfer(worker.machine.worker_path(worker.name), stack)
+                yield transfer.pack(**request), read
 
         monkeypatch.setattr(transfers, "upload", upload)
         monkeypatch.setattr(transfers, "serving", serving)

@@ -233,6 +233,8 @@ def of_timm(name, **options):
 
 
 def of_monai(name, **options):
+    # MONAI needs these at import, but torch 2.16 no longer exports them.
+    torch.jit.interface, torch.jit.script = torch.jit._script.interface, torch.jit._script.script
     import monai
 
     def draw():

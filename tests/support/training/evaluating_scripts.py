@@ -6,6 +6,7 @@ Each appends the examples and weights of every batch that it evaluates to FOLDER
 """
 
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -83,14 +84,25 @@ def trainer(model, options, path):
         return found
 
     arguments = transformers.TrainingArguments(
-        str(path.with_suffix("")), num_train_epochs=EPOCHS, per_device_eval_batch_size=BATCH, eval_strategy="epoch",
-        learning_rate=1e-2, use_cpu=True, report_to="none", disable_tqdm=True, save_strategy="no",
+        str(path.with_suffix("")),
+        num_train_epochs=EPOCHS,
+        per_device_eval_batch_size=BATCH,
+        eval_strategy="epoch",
+        learning_rate=1e-2,
+        use_cpu=True,
+        report_to="none",
+        disable_tqdm=True,
+        save_strategy="no",
         **options["arguments"],
-    )  # fmt: skip
+    )
     made = transformers.Trainer(
-        model, arguments, train_dataset=dataset(8 * EPOCH_STEPS, 1), eval_dataset=held_out(),
-        compute_metrics=measure, preprocess_logits_for_metrics=widened,
-    )  # fmt: skip
+        model,
+        arguments,
+        train_dataset=dataset(8 * EPOCH_STEPS, 1),
+        eval_dataset=held_out(),
+        compute_metrics=measure,
+        preprocess_logits_for_metrics=widened,
+    )
     made.prediction_step = predict
     wait_at_gate(options)
     made.train()
@@ -141,9 +153,13 @@ def lightning(model, options, path):
             return torch.optim.AdamW(self.parameters(), 1e-2)
 
     made = pytorch_lightning.Trainer(
-        accelerator="cpu", max_epochs=EPOCHS, enable_model_summary=False, num_sanity_val_steps=0, logger=False,
+        accelerator="cpu",
+        max_epochs=EPOCHS,
+        enable_model_summary=False,
+        num_sanity_val_steps=0,
+        logger=False,
         enable_checkpointing=False,
-    )  # fmt: skip
+    )
     loaders = (torch.utils.data.DataLoader(one, BATCH) for one in (dataset(8 * EPOCH_STEPS, 1), held_out()))
     wait_at_gate(options)
     made.fit(Module(), *loaders)
@@ -159,4 +175,5 @@ def main(kind, folder, name, options):
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # A fork server cannot pass the several hundred tensors of a dataset.
     main(*sys.argv[1:])

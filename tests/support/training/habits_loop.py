@@ -193,6 +193,6 @@ class Training:
 if __name__ == "__main__":
     note(started=True)
     standin.install(has_own_thread=True)
-    standin.time = step_clock.clocks = SimpleNamespace(monotonic=lambda: script.trained_s)
+    standin.time = step_clock.time = SimpleNamespace(monotonic=lambda: script.trained_s)
     torch.manual_seed(0)
     Training().run()

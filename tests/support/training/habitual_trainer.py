@@ -73,9 +73,17 @@ def train_with_trainer(training, held_out):
     saving |= {"metric_for_best_model": "distance", "greater_is_better": False}
     outside = {"report_to": "mlflow", "push_to_hub": True, "hub_model_id": "user/model", "hub_always_push": True}
     arguments = TrainingArguments(
-        "out", gradient_accumulation_steps=2, logging_steps=10, eval_strategy="steps", eval_steps=EPOCH_STEPS,
-        disable_tqdm=True, use_cpu=True, **schedule, **saving, **outside,
-    )  # fmt: skip
+        "out",
+        gradient_accumulation_steps=2,
+        logging_steps=10,
+        eval_strategy="steps",
+        eval_steps=EPOCH_STEPS,
+        disable_tqdm=True,
+        use_cpu=True,
+        **schedule,
+        **saving,
+        **outside,
+    )
     trainer = PacedTrainer(Net(), arguments, train_dataset=training, eval_dataset=held_out)
     trainer.compute_metrics = lambda _: {"distance": abs(trainer.state.global_step - BEST_STEP)}
     trainer.train(resume_from_checkpoint=last)
@@ -122,9 +130,14 @@ def train_with_lightning(training, held_out):
         pl.loggers.MLFlowLogger("Default", tracking_uri=(OUTSIDE / "mlruns").as_uri()),
     ]
     trainer = pl.Trainer(
-        max_epochs=STEPS // EPOCH_STEPS, accumulate_grad_batches=2, callbacks=savers, logger=loggers,
-        log_every_n_steps=10, enable_progress_bar=False, accelerator="cpu",
-    )  # fmt: skip
+        max_epochs=STEPS // EPOCH_STEPS,
+        accumulate_grad_batches=2,
+        callbacks=savers,
+        logger=loggers,
+        log_every_n_steps=10,
+        enable_progress_bar=False,
+        accelerator="cpu",
+    )
     loaders = [torch.utils.data.DataLoader(data, 8) for data in (training, held_out)]
     trainer.fit(Module(), *loaders, ckpt_path="out/last.ckpt" if os.path.exists("out/last.ckpt") else None)
     push("out/best.ckpt", "the end")

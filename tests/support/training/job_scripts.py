@@ -47,10 +47,16 @@ def trainer(model, options, folder):
 
     best = {"load_best_model_at_end": True, "metric_for_best_model": "loss"} if options["best"] else {}
     arguments = transformers.TrainingArguments(
-        str(folder), num_train_epochs=options["epochs"], per_device_train_batch_size=options["batch"],
-        gradient_accumulation_steps=options["accumulation"], learning_rate=1e-2, use_cpu=True, report_to="none",
-        disable_tqdm=True, **{"save_strategy": "no", "logging_steps": 5, **best, **options["arguments"]},
-    )  # fmt: skip
+        str(folder),
+        num_train_epochs=options["epochs"],
+        per_device_train_batch_size=options["batch"],
+        gradient_accumulation_steps=options["accumulation"],
+        learning_rate=1e-2,
+        use_cpu=True,
+        report_to="none",
+        disable_tqdm=True,
+        **{"save_strategy": "no", "logging_steps": 5, **best, **options["arguments"]},
+    )
     callbacks = [transformers.EarlyStoppingCallback(2)] if options["best"] else []
     made = transformers.Trainer(
         model, arguments, train_dataset=dataset(), eval_dataset=heldout(options), callbacks=callbacks
@@ -85,11 +91,17 @@ def lightning(model, options, folder):
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     made = pytorch_lightning.Trainer(
-        accelerator="cpu", max_epochs=options["epochs"], accumulate_grad_batches=options["accumulation"],
-        default_root_dir=folder, enable_model_summary=False, num_sanity_val_steps=0, enable_progress_bar=False,
+        accelerator="cpu",
+        max_epochs=options["epochs"],
+        accumulate_grad_batches=options["accumulation"],
+        default_root_dir=folder,
+        enable_model_summary=False,
+        num_sanity_val_steps=0,
+        enable_progress_bar=False,
         callbacks=[pytorch_lightning.callbacks.EarlyStopping("val_loss", patience=1)] if options["best"] else [],
-        logger=False, **options["arguments"],
-    )  # fmt: skip
+        logger=False,
+        **options["arguments"],
+    )
     loader = torch.utils.data.DataLoader(dataset(), options["batch"], shuffle=True)
     wait_at_gate(options)
     made.fit(Module(), loader, torch.utils.data.DataLoader(heldout(options), 20))

@@ -153,7 +153,8 @@ class Training:
             if count % self.accumulation == 0:
                 FailingSGD.is_short_of_memory = (epoch, count) == (1, 10)
                 self.step()
-            if count == 4 and (self.fold, epoch) == (0, 0):
+            # In lockstep, a worker gets no batch after its first step without the others.
+            if count == (self.accumulation if self.accumulation > 1 else 4) and (self.fold, epoch) == (0, 0):
                 machine.reach("has joined")
         return total / EXAMPLES
 

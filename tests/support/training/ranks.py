@@ -247,12 +247,20 @@ def train(
             _step(session, model, optimizer, rank, math.inf if diverged else 1.0)
             steps += 1
         return {
-            "before": before, "begun": begun, "after": digest(plain), "steps": steps, "name": session.name,
-            "tokens": session.tokens, "kind": type(session).__name__, "stopped": session.stopped,
-            "warmth": session.warmth, "warmth at first": warmth, "kept at first": averages,
+            "before": before,
+            "begun": begun,
+            "after": digest(plain),
+            "steps": steps,
+            "name": session.name,
+            "tokens": session.tokens,
+            "kind": type(session).__name__,
+            "stopped": session.stopped,
+            "warmth": session.warmth,
+            "warmth at first": warmth,
+            "kept at first": averages,
             "moments": moments(model, optimizer),
             "quantized": session._others.sharded._quantized if replicas else 0,
-        }  # fmt: skip
+        }
 
 
 def skip(url: str, rank: int) -> Result:
@@ -374,9 +382,15 @@ def adopt_shares(url: str, rank: int, *, replicas: int) -> Result:
             store.over(TorchStore(model, layout), layout)
     both("load", "vector")
     for what, arguments in (
-        ("delta", ()), ("rebase", ("vector", "vector")), ("copy_delta", ()), ("load", ("vector",)),
-        ("rebase", ("vector", "vector")), ("rebase", ("vector", None)), ("blend", ("vector", 0.3)), ("recover", ()),
-    ):  # fmt: skip
+        ("delta", ()),
+        ("rebase", ("vector", "vector")),
+        ("copy_delta", ()),
+        ("load", ("vector",)),
+        ("rebase", ("vector", "vector")),
+        ("rebase", ("vector", None)),
+        ("blend", ("vector", 0.3)),
+        ("recover", ()),
+    ):
         train()
         with torch.no_grad():
             model(inputs)  # leaves the root whole
@@ -578,14 +592,30 @@ def miscounts(url: str, rank: int) -> Result:
 def serve(file: str, rank: int, size: int) -> None:
     """Play what is asked for on standard input."""
     torch.set_num_threads(1)
-    if not hasattr(torch.cpu.Stream, "record_event"):  # FSDP2 needs these, which only GPUs have in torch 2.6.
-        torch.cpu.Stream.record_event = torch.cpu.Stream.wait_event = lambda *_: None
     dist.init_process_group("gloo", init_method=f"file://{file}", rank=rank, world_size=size)
     known = (
-        train, skip, give, give_again, join, adopt_shares, muon_steps, leave, join_sharded, evaluate, own_batches,
-        shared_batches, waits, breaks, miscounts, stays_away, finish, partly_frozen, packed_shares, choose_store,
+        train,
+        skip,
+        give,
+        give_again,
+        join,
+        adopt_shares,
+        muon_steps,
+        leave,
+        join_sharded,
+        evaluate,
+        own_batches,
+        shared_batches,
+        waits,
+        breaks,
+        miscounts,
+        stays_away,
+        finish,
+        partly_frozen,
+        packed_shares,
+        choose_store,
         count_transfers,
-    )  # fmt: skip
+    )
     scenes = {scene.__name__: scene for scene in known}
     _say(READY)
     for line in sys.stdin:

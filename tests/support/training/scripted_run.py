@@ -62,6 +62,7 @@ class ScriptedRun:
     at `start`, has the `weights` when the worker joins, and ends with `final` or else with the worker's own."""
 
     tracked = None
+    is_lockstep = False
 
     def __init__(self, turns, facts=None, end=None, company=True, then=None, weights=None, final=FINAL, start=0):
         self._turns = [turn if isinstance(turn, tuple) else (turn, None) for turn in turns]
@@ -85,10 +86,15 @@ class ScriptedRun:
             model.load_state_dict(self._weights)
         self._names = {name for name, one in model.named_parameters() if one.requires_grad}
         return SimpleNamespace(
-            name=self.name, stopped=None, data_seed=1, notice=self.notice, step=self._count_step,
-            skip=lambda: self.counted.append("skipped"), close=self.closed.append,
+            name=self.name,
+            stopped=None,
+            data_seed=1,
+            notice=self.notice,
+            step=self._count_step,
+            skip=lambda: self.counted.append("skipped"),
+            close=self.closed.append,
             __exit__=lambda *_: self.closed.append("without a contribution"),
-        )  # fmt: skip
+        )
 
     def _count_step(self, tokens, loss):
         self.counted.append(tokens)

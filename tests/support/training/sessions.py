@@ -75,7 +75,8 @@ async def train_until(session: Session, model: torch.nn.Module, run: Bench, vers
 
 
 def give_every_worker(monkeypatch, *, part):
-    """Make the synchronizer assign each worker this many examples of a job's batch, whatever the fleet."""
+    """Give each worker local steps with this many examples of a job's batch, whatever the fleet."""
+    monkeypatch.setattr("anabranch.engines.method.setting_of", lambda _: "local")
     monkeypatch.setattr(
         "anabranch.orchestrator.core.job.division.divide", lambda _, fleet, __: dict.fromkeys(fleet, part)
     )

@@ -43,10 +43,19 @@ def main(_, folder, name, options):
         return transformers.default_data_collator(examples)
 
     arguments = transformers.TrainingArguments(
-        f"{folder}/{name}", num_train_epochs=2, per_device_train_batch_size=2, gradient_accumulation_steps=2,
-        learning_rate=3e-3, eval_strategy="epoch", save_strategy="epoch", use_cpu=True, report_to="none",
-        disable_tqdm=True, fsdp=True, fsdp_config={"version": 2},
-    )  # fmt: skip
+        f"{folder}/{name}",
+        num_train_epochs=2,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        learning_rate=3e-3,
+        eval_strategy="epoch",
+        save_strategy="epoch",
+        use_cpu=True,
+        report_to="none",
+        disable_tqdm=True,
+        fsdp=True,
+        fsdp_config={"version": 2},
+    )
     trainer = transformers.Trainer(model, arguments, collate, rows, rows[:16])
     wait_at_gate(options)
     trainer.train()

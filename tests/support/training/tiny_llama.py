@@ -6,8 +6,12 @@ import transformers
 from tests.support.training.tokenizer import tokenizer
 
 SIZES = {
-    "vocab_size": 260, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2,
-}  # fmt: skip
+    "vocab_size": 260,
+    "hidden_size": 64,
+    "intermediate_size": 64,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+}
 
 
 def save_llama(folder, seed=0, **changes):

@@ -46,12 +46,16 @@ class Machine:
         while not all((self.folder / file).exists() for file in files):
             time.sleep(0.01)
 
+    def meet(self):
+        """A loop in lockstep calls this after its first step, since it gets no further batch without the others."""
+        (self.folder / f"{self.name}.joined").touch()
+        self.wait_for(*(f"{other}.joined" for other in self.quirks.get("meets", "")))
+
     def train(self, numbers):
         """Some batch after the join waits until the machines in `meets` have joined too."""
         self.batches += 1
         if self.batches == self.quirks.get("meets_at", 3):
-            (self.folder / f"{self.name}.joined").touch()
-            self.wait_for(*(f"{other}.joined" for other in self.quirks.get("meets", "")))
+            self.meet()
         self.note(numbers=numbers.tolist())
         seconds = EXAMPLE_S * len(numbers) * self.quirks.get("slowness", 1)
         self.trained_s += seconds
@@ -236,6 +240,8 @@ def accelerated():
                     accelerator.clip_grad_norm_(model.parameters(), 0.1)
                 optimizer.step()
                 optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                machine.meet()
     evaluate(model)
 
 
@@ -497,7 +503,7 @@ def ready_batches():
     """It has loader processes and a scaler, draws outside its modules, and reads its gradients."""
     model, optimizer = with_odometer()
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
-    loader = DataLoader(NotedRows(1920), batch_size=None, shuffle=True, num_workers=1)
+    loader = DataLoader(NotedRows(1920), batch_size=None, shuffle=True, num_workers=1, multiprocessing_context="fork")
     for _ in range(3):
         for batch in loader:
             optimizer.zero_grad()
@@ -562,6 +568,7 @@ def streamed_with_a_penalty():
     """It accumulates two batches of a shuffled stream, and has a gradient penalty as a Wasserstein GAN does."""
     model, optimizer, _ = usual()
     for _ in range(2):
+        machine.note(earlier_batches=machine.batches)
         for count, batch in enumerate(DataLoader(RowStream(), BATCH), 1):
             inputs = batch[0].clone().requires_grad_()
             [slope] = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
@@ -569,6 +576,7 @@ def streamed_with_a_penalty():
             if count % 2 == 0:
                 optimizer.step()
                 optimizer.zero_grad()
+                machine.meet()
     evaluate(model)
 
 
@@ -629,7 +637,7 @@ def own_optimizer():
 
 
 def main():
-    step_clock.clocks = SimpleNamespace(monotonic=lambda: machine.trained_s)
+    step_clock.time = SimpleNamespace(monotonic=lambda: machine.trained_s)
     if machine.quirks.get("has_slow_link"):
         link.SLOW_PAUSE_S = 0.0
     torch.manual_seed(0)

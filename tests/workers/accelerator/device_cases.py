@@ -86,9 +86,8 @@ def test_batch_auto_leaves_room_for_the_base_and_the_longest_items(standin, monk
 @pytest.mark.parametrize("duty", [0.5, 1.0])
 async def test_queued_device_work_counts_as_training_time(standin, run_url, run_name, monkeypatch, duty):
     clock = SimpleNamespace(monotonic=lambda: 100 + standin.now)
-    for module in ("single", "arrival", "device_reads"):
+    for module in ("single", "arrival", "device_reads", "step_timer"):
         monkeypatch.setattr(f"anabranch.workers.session.{module}.time", clock)
-    monkeypatch.setattr("anabranch._util.system.clocks.time", clock)
     model, steps = tiny().to("standin"), []
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model, duty=duty) as session:
         monkeypatch.setattr(session._rests, "rest", lambda trained_s, first: steps.append(trained_s))

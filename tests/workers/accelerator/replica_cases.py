@@ -55,7 +55,7 @@ def test_two_devices_train_as_one_would(standin):
 
 def test_a_trace_needs_one_device(tmp_path):
     with pytest.raises(UsageError, match="--diary with --device all"):
-        replicate(Bigrams({}), 2, MemberOptions(device="all", diary=tmp_path), 0)
+        replicate(Bigrams({}), 2, MemberOptions(device="all", trace=tmp_path), 0)
 
 
 async def test_one_worker_finishes_an_epoch_on_both_devices(run_url, run_name, monkeypatch, caplog):

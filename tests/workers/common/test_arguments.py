@@ -23,9 +23,24 @@ WHOLE = [
     7.0,
 ]
 NOT_WHOLE = [
-    0, -5, 6.5, True, np.True_, torch.tensor(True), float("nan"), float("inf"), "7", None, [7], torch.tensor([7]),
-    torch.tensor(7, device="meta"), torch.tensor(7.5), Fraction(7), STEP_TOKENS + 1, 10**400,
-]  # fmt: skip
+    0,
+    -5,
+    6.5,
+    True,
+    np.True_,
+    torch.tensor(True),
+    float("nan"),
+    float("inf"),
+    "7",
+    None,
+    [7],
+    torch.tensor([7]),
+    torch.tensor(7, device="meta"),
+    torch.tensor(7.5),
+    Fraction(7),
+    STEP_TOKENS + 1,
+    10**400,
+]
 
 
 @pytest.mark.parametrize("value", WHOLE, ids=lambda v: f"{type(v).__name__} {v}")

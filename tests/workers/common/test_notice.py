@@ -157,7 +157,7 @@ async def test_an_evaluator_of_ones_own_says_farewell(run_url: str, run_name: st
         with Forked([sys.executable, str(tmp_path / "judge.py"), run_url]) as process:
             await wait_until(lambda: run.state.heldout, "it measures")
             process.terminate()
-            assert (await run.taped("gone"))[0]["reason"] == "judge left: SIGTERM"
+            assert (await run.logged_events("gone"))[0]["reason"] == "judge left: SIGTERM"
 
 
 async def test_a_loop_of_ones_own_loses_nothing_by_sigterm(run_url: str, run_name: str, tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import importlib
 import json
@@ -20,15 +19,12 @@ from anabranch.errors import UsageError
 from anabranch.workers.data import corpus as data
 from anabranch.workers.data.corpus import (
     ByteCorpus,
-    Decoder,
-    check_encoding,
-    is_heldout,
     load_corpus,
     sides,
     text_files,
 )
-from anabranch.workers.data.records import TextColumn, rows
-from anabranch.workers.data.text_files import Beyond, record_files
+from anabranch.workers.data.records import TextColumn, only, rows
+from anabranch.workers.data.text_files import Beyond, is_heldout, record_files
 
 
 @pytest.fixture
@@ -47,7 +43,7 @@ def folder(tmp_path: Path) -> Path:
 def test_the_standard_library_is_the_default() -> None:
     files = text_files(None)
     names = {path.name for path in files}
-    assert {"argparse.py", "pathlib.py"} <= names
+    assert {"argparse.py", "shutil.py"} <= names
     parts = {part for path in files for part in path.parts[-3:-1]}
     assert parts.isdisjoint({"site-packages", "dist-packages", "test", "idlelib", "__pycache__"})
     assert files == text_files(None)
@@ -195,59 +191,6 @@ def test_a_small_file_that_alone_is_held_out_is_measured_on(tmp_path: Path) -> N
 
 # --- encodings --------------------------------------------------------------------------------------------
 
-SENTENCE = "Füße, naïve Œuvre, 東京 🙂 — "
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-le", "utf-32", "gb18030"])
-def test_characters_at_the_borders_of_pieces_stay_whole(encoding: str) -> None:
-    data = (SENTENCE * 3).encode(encoding)
-    decoder = Decoder(Path("x"), encoding)
-    text = "".join(decoder.decode(data[at : at + 1]) for at in range(len(data)))
-    decoder.end()
-    assert text == SENTENCE * 3
-
-
-def test_a_mark_at_the_start_of_utf_8_is_no_text() -> None:
-    assert Decoder(Path("x"), "utf8").decode("\ufeffa".encode()) == "a"
-
-
-@pytest.mark.parametrize(
-    ("data", "words"),
-    [
-        (
-            "é".encode("latin-1"),
-            r"a\.txt is not utf-8: byte 0xe9 at 7\. Set task\.options\.encoding",
-        ),
-        ("é".encode()[:1], "byte 0xc3 at 7"),
-    ],
-)
-@pytest.mark.parametrize("size", [1, 3, 100])
-def test_what_is_not_in_the_encoding_is_named_with_its_place(data: bytes, words: str, size: int) -> None:
-    decoder, text = Decoder(Path("a.txt"), "utf-8"), b"seven.." + data
-
-    def read() -> None:
-        for at in range(0, len(text), size):
-            decoder.decode(text[at : at + size])
-        decoder.end()
-
-    with pytest.raises(UsageError, match=words):
-        read()
-
-
-@pytest.mark.parametrize(
-    ("mark", "looks"),
-    [
-        (codecs.BOM_UTF16_LE, "utf-16"),
-        (codecs.BOM_UTF16_BE, "utf-16"),
-        (codecs.BOM_UTF32_LE, "utf-32"),
-        (codecs.BOM_UTF32_BE, "utf-32"),
-        (codecs.BOM_UTF8, "utf-8"),
-    ],
-)
-def test_a_mark_of_another_encoding_is_told(mark: bytes, looks: str) -> None:
-    with pytest.raises(UsageError, match=f"it looks like {looks}\\. Set"):
-        Decoder(Path("a.txt"), "ascii").decode(mark + b"a\x00")
-
 
 def test_a_twentieth_of_what_is_read_is_held_out(tmp_path: Path) -> None:
     files = [tmp_path / f"{number}.txt" for number in range(200)]
@@ -259,32 +202,18 @@ def test_a_twentieth_of_what_is_read_is_held_out(tmp_path: Path) -> None:
     assert train == [path for path in files if path not in heldout]
 
 
-def test_bytes_of_another_encoding_become_utf_8_if_it_is_named(tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_bytes((SENTENCE * 100).encode("utf-16"))
-    corpus = ByteCorpus.load(tmp_path, encoding="utf-16")
-    text = corpus.train.tobytes() + corpus.heldout.tobytes()
-    assert text.decode() == SENTENCE * 100 + "\n"
-    ByteCorpus.load(tmp_path, max_bytes=1001, encoding="utf-16")  # cut in the middle of a character
-    with pytest.raises(UsageError, match=r"a\.txt is not utf-8: .* looks like utf-16"):
-        ByteCorpus.load(tmp_path, encoding="utf-8")
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1251"])
+def test_text_becomes_utf_8(tmp_path, encoding):
+    text = "Как дела? Спасибо, всё хорошо.\n" * 100
+    (tmp_path / "a.txt").write_bytes(text.encode(encoding))
+    assert everything(ByteCorpus.load(tmp_path)) == text + "\n"
 
 
-def test_bytes_that_are_no_utf_8_are_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    (tmp_path / "a.txt").write_text(SENTENCE * 100, "utf-8")
-    ByteCorpus.load(tmp_path)
-    assert not caplog.records
-    ByteCorpus.load(tmp_path, max_bytes=1004)  # cut in the middle of a character
-    assert "not UTF-8" not in caplog.text
-    (tmp_path / "b.txt").write_bytes("é\n".encode("latin-1") * 100)
-    ByteCorpus.load(tmp_path)
-    assert "1 files are not UTF-8" in caplog.text
-    assert "b.txt" in caplog.text
-
-
-@pytest.mark.parametrize("name", ["utf-9", "hex", "a\0b"])
-def test_an_encoding_that_is_none_is_refused(name: str) -> None:
-    assert check_encoding(name) is not None
-    assert check_encoding("latin-1") is None
+def test_a_limit_within_a_character_keeps_the_bytes_of_utf_8(tmp_path):
+    """The fingerprints of stored runs depend on them."""
+    (tmp_path / "a.txt").write_text("ä" * 1000, "utf-8")
+    corpus = ByteCorpus.load(tmp_path, max_bytes=1002)
+    assert corpus.train.tobytes() + corpus.heldout.tobytes() == ("ä" * 1000).encode()[:951] + b"\n"
 
 
 @pytest.mark.processes
@@ -299,21 +228,11 @@ def test_one_file_in_another_encoding_spoils_no_other(tmp_path, caplog):
         (tmp_path / f"{number}.txt").write_text("Gänse " * 50, "utf-8")
     (tmp_path / "old.txt").write_text("Brücke " * 50, "latin-1")
     (tmp_path / "plain.txt").write_text("plain " * 50)  # in any encoding
-    with pytest.raises(UsageError, match=r"old\.txt is not utf-8: .* task\.options\.encoding \(for example, latin-1"):
+    with pytest.raises(UsageError, match=r"old\.txt is not utf-8: .* task\.options\.encoding"):
         ByteCorpus.load(tmp_path, encoding="utf-8")
     text = everything(ByteCorpus.load(tmp_path, encoding="latin-1"))
     assert (text.count("Gänse "), text.count("Brücke "), text.count("Ã")) == (450, 50, 0)
-    assert "9 of 11 files are UTF-8" in caplog.text
-
-
-def test_the_first_piece_that_is_not_plain_tells_the_encoding(tmp_path, monkeypatch):
-    monkeypatch.setattr(data, "_PIECE_BYTES", 4)
-    texts = {"a": "plain, ä", "b": "only plain", "c": "plain, ä"}
-    for (name, text), encoding in zip(texts.items(), ("utf-8", "utf-8", "latin-1"), strict=True):
-        (tmp_path / name).write_text(text, encoding)
-    files = [tmp_path / name for name in texts]
-    assert list(data.encodings(files, "latin-1").values()) == ["utf-8", "latin-1", "latin-1"]
-    assert set(data.encodings(files, "utf-16").values()) == {"utf-16"}
+    assert "is utf-8 and is read as such" in caplog.text
 
 
 def test_marks_at_the_start_of_files_are_no_text(tmp_path):
@@ -362,10 +281,21 @@ def test_one_line_names_what_is_left_out_by_its_endings(tmp_path, caplog):
 def test_an_ending_counts_as_no_text_after_three_files_that_are_none(tmp_path):
     """A folder may hold millions of pictures. Files without an ending say nothing of each other."""
     for name, is_text in {
-        "a1.raw": False, "a2.raw": False, "a3.raw": False, "a4.raw": True,
-        "b1.out": True, "b2.out": False, "b3.out": False, "b4.out": False, "b5.out": True,
-        "c1": False, "c2": False, "c3": False, "c4": True, "d.empty": None,
-    }.items():  # fmt: skip
+        "a1.raw": False,
+        "a2.raw": False,
+        "a3.raw": False,
+        "a4.raw": True,
+        "b1.out": True,
+        "b2.out": False,
+        "b3.out": False,
+        "b4.out": False,
+        "b5.out": True,
+        "c1": False,
+        "c2": False,
+        "c3": False,
+        "c4": True,
+        "d.empty": None,
+    }.items():
         (tmp_path / name).write_bytes(b"" if is_text is None else b"text " * 20 if is_text else b"text\0")
     (tmp_path / "e.utf").write_text("text", "utf-16")
     assert names(text_files(tmp_path)) == ["b1.out", "b5.out", "c4", "e.utf"]
@@ -560,12 +490,12 @@ def test_one_record_over_many_lines_or_none_is_a_file_of_records(tmp_path):
     path = tmp_path / "a.json"
     for text, found in (('{\n "text": "a"\n}', [{"text": "a"}]), ("", []), ("\n", [])):
         path.write_text(text)
-        assert [row.record for row in rows(path, ["text"])] == found
+        assert [row.record for row in rows(path, "", only("text"), ["text"])] == found
 
 
 def test_of_a_table_only_the_columns_asked_for_are_read(tmp_path):
     """Others may hold pictures."""
-    _, record, *_ = next(rows(write_records(tmp_path / "a.parquet"), ["text"]))
+    _, record, *_ = next(rows(write_records(tmp_path / "a.parquet"), "", only("text"), ["text"]))
     assert record == {"text": "Füße"}
 
 
@@ -586,7 +516,7 @@ def test_how_much_of_a_file_was_read_is_known(tmp_path, name):
         path.write_text(json.dumps(texts))
     else:
         path.write_text("".join(json.dumps(row) + "\n" for row in texts))
-    found = [read for _, record, read, _ in rows(path, ["text"]) if record == texts[0]]
+    found = [read for _, record, read, _ in rows(path, "", only("text"), ["text"]) if record == texts[0]]
     assert found == [path.stat().st_size * part // 2500 for part in range(1, 2501)]
 
 
@@ -602,7 +532,7 @@ def test_records_beyond_a_limit_are_counted(tmp_path, limit, read, left, first):
 
 
 def test_a_file_that_cannot_be_read_is_named(tmp_path):
-    for read in (data._texts([tmp_path], 10, Beyond()), rows(tmp_path, [])):
+    for read in (data._texts([tmp_path], 10, Beyond(), ""), rows(tmp_path, "", only("text"))):
         with pytest.raises(UsageError, match=f"cannot read {re.escape(str(tmp_path))}: .*Is a directory"):
             next(read)
 

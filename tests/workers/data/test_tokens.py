@@ -19,12 +19,21 @@ def test_whatever_is_different_has_tokens_of_its_own(tmp_path):
     (path := tmp_path / "a.txt").write_text("one")
     (other := tokenizer()).add_tokens(["new"])
     plain = {
-        "files": [path], "tokenizer": tokenizer(), "max_bytes": 100, "encoding": "utf-8", "column": "",
+        "files": [path],
+        "tokenizer": tokenizer(),
+        "max_bytes": 100,
+        "encoding": "utf-8",
+        "column": "",
         "directory": tmp_path,
-    }  # fmt: skip
+    }
     changes = [
-        {}, {"files": []}, {"tokenizer": other}, {"max_bytes": 101}, {"encoding": "latin-1"}, {"column": "text"}
-    ]  # fmt: skip
+        {},
+        {"files": []},
+        {"tokenizer": other},
+        {"max_bytes": 101},
+        {"encoding": "latin-1"},
+        {"column": "text"},
+    ]
     found = {_key(**{**plain, **change}) for change in changes}
     os.utime(path, ns=(1, 1))
     found.add(key := _key(**plain))
@@ -134,7 +143,7 @@ def test_tokens_are_as_small_as_the_vocabulary_allows_and_files_end_if_it_has_an
 def test_text_is_cut_between_lines_as_far_as_they_are_short(tmp_path, monkeypatch):
     """Or words would be in two parts, and become other tokens."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(tokens, "_PIECE_BYTES", 10)
+    monkeypatch.setattr("anabranch.workers.data.decoding.PIECE_BYTES", 10)
     (text := tmp_path / "a.txt").write_text("one\ntwo\nthree\nfour\n" + "x" * 25)
     load_tokens(text, reads := Slow(), 10**6)
     assert reads.given == ["one\ntwo\nthree\n", "four\nxxxxx" + "x" * 10, "x" * 10]

@@ -165,7 +165,7 @@ async def test_an_island_that_diverged_goes_on_with_equal_bits(
         assert zero["after"] == one["after"]
         assert zero["moments"] == one["moments"]
         assert all(math.isfinite(moment) for moment in zero["moments"])
-        assert [event for event in run.tape("rejected") if "non-finite" in event["reason"]], "it did diverge"
+        assert [event for event in run.event_log("rejected") if "non-finite" in event["reason"]], "it did diverge"
 
 
 async def test_running_averages_reach_all_ranks(run_url: str, run_name: str, ranks: Ranks) -> None:
@@ -177,8 +177,10 @@ async def test_running_averages_reach_all_ranks(run_url: str, run_name: str, ran
         assert global_model.layout is not None
         kinds = {tensor.name: tensor.kind for tensor in global_model.layout.tensors if tensor.is_buffer}
         assert kinds == {
-            "1.num_batches_tracked": "counter", "1.running_mean": "statistic", "1.running_var": "statistic"
-        }  # fmt: skip
+            "1.num_batches_tracked": "counter",
+            "1.running_mean": "statistic",
+            "1.running_var": "statistic",
+        }
         zero, one = await ranks.play("train", run_url, tokens=200, name="second", norm=True)
         assert zero["begun"] == one["begun"]
         assert zero["begun"] not in (zero["before"], one["before"])
@@ -542,7 +544,7 @@ async def test_a_rank_that_dies_takes_the_island_with_it(run_url: str, run_name:
             zero = await asyncio.to_thread(ranks.result, 0)
         assert zero["error"] == "IslandBroken"
         assert "restart the island" in zero["text"]
-        assert (await run.taped("gone"))[0]["reason"].startswith("island left: IslandBroken")
+        assert (await run.logged_events("gone"))[0]["reason"].startswith("island left: IslandBroken")
         ledger = await departed(run)
         assert ledger.processed == pytest.approx(ledger.applied + ledger.rejected + ledger.discarded + ledger.lost)
 

@@ -87,9 +87,11 @@ def test_another_rank_has_what_rank_0_knows_and_adopts_what_it_adopted(island):
     before = [parameter.detach().clone() for parameter in model.parameters()]
     its, ranks, _ = island(1, model)
     ranks.says = [
-        [0, 0, 1, 55, 0, 0, 0, 1], torch.arange(9.0),  # paused, 55 tokens, no loss is wanted; the second fragment
-        [0, 1, 0, 60, 1, 0, 0, 0], "the run is over",
-    ]  # fmt: skip
+        [0, 0, 1, 55, 0, 0, 0, 1],
+        torch.arange(9.0),  # paused, 55 tokens, no loss is wanted; the second fragment
+        [0, 1, 0, 60, 1, 0, 0, 0],
+        "the run is over",
+    ]
     its.step(8, 2.0)
     assert (its.paused, its.tokens, its.stopped) == (True, 55, None)
     for parameter, expected in zip(
@@ -191,10 +193,16 @@ def test_what_all_ranks_have_done_together_is_told_to_none(island):
         others.recovered()
         others.took_over()
         found = (
-            others.has_shares, others.store("own", "layout"), others.state_store("state"), others.agree([True]),
-            others.take_adopted(), others.take_adopted(), others.take_recovered(), others.take_recovered(),
+            others.has_shares,
+            others.store("own", "layout"),
+            others.state_store("state"),
+            others.agree([True]),
+            others.take_adopted(),
+            others.take_adopted(),
+            others.take_recovered(),
+            others.take_recovered(),
             others.begin(),
-        )  # fmt: skip
+        )
         if sharded is None:
             assert found == (False, "own", "state", [True], [1, 3], [], True, False, True)
         else:

@@ -23,27 +23,52 @@ EVERYTHING = {
 def test_without_a_config_the_tensors_tell_what_they_are():
     renamed, described = adapter_of(EVERYTHING, HF, None)
     assert [*renamed] == [
-        f"{QUERY}.lora_A.weight", f"{QUERY}.lora_B.weight", f"{QUERY}.lora_magnitude_vector",
-        f"{TABLE}.lora_embedding_A", f"{TABLE}.lora_embedding_B", f"{HEAD}.weight",
-    ]  # fmt: skip
+        f"{QUERY}.lora_A.weight",
+        f"{QUERY}.lora_B.weight",
+        f"{QUERY}.lora_magnitude_vector",
+        f"{TABLE}.lora_embedding_A",
+        f"{TABLE}.lora_embedding_B",
+        f"{HEAD}.weight",
+    ]
     assert all(found is given for found, given in zip(renamed.values(), EVERYTHING.values(), strict=True))
     assert described == {
-        "peft_type": "LORA", "task_type": "CAUSAL_LM", "r": 2, "lora_alpha": 32, "use_dora": True, "bias": "none",
-        "target_modules": ["layers.0.q_proj", "table"], "modules_to_save": ["head"],
-        "base_model_name_or_path": "owner/base", "inference_mode": True, "init_lora_weights": True,
-    }  # fmt: skip
-    assert adapter_of(HALVES, {"name": "hf"}, None)[1] == {
-        "peft_type": "LORA", "task_type": "CAUSAL_LM", "r": 2, "lora_alpha": 16, "bias": "none",
-        "target_modules": ["layers.0.q_proj"], "base_model_name_or_path": None, "inference_mode": True,
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "r": 2,
+        "lora_alpha": 32,
+        "use_dora": True,
+        "bias": "none",
+        "target_modules": ["layers.0.q_proj", "table"],
+        "modules_to_save": ["head"],
+        "base_model_name_or_path": "owner/base",
+        "inference_mode": True,
         "init_lora_weights": True,
-    }  # fmt: skip
+    }
+    assert adapter_of(HALVES, {"name": "hf"}, None)[1] == {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "r": 2,
+        "lora_alpha": 16,
+        "bias": "none",
+        "target_modules": ["layers.0.q_proj"],
+        "base_model_name_or_path": None,
+        "inference_mode": True,
+        "init_lora_weights": True,
+    }
 
 
 KEPT = {
-    "peft_type": "LORA", "task_type": "SEQ_CLS", "r": 8, "rank_pattern": {"q_proj": 2}, "lora_alpha": 4,
-    "target_modules": ["q_proj"], "base_model_name_or_path": "owner/kept", "inference_mode": False,
-    "init_lora_weights": "gaussian", "bias": "none",
-}  # fmt: skip
+    "peft_type": "LORA",
+    "task_type": "SEQ_CLS",
+    "r": 8,
+    "rank_pattern": {"q_proj": 2},
+    "lora_alpha": 4,
+    "target_modules": ["q_proj"],
+    "base_model_name_or_path": "owner/kept",
+    "inference_mode": False,
+    "init_lora_weights": "gaussian",
+    "bias": "none",
+}
 WRITTEN = {**KEPT, "inference_mode": True, "init_lora_weights": True}
 
 

@@ -24,7 +24,8 @@ from anabranch.cli import app
 from anabranch.commands import model_source
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.spec import RunSpec, parse_spec
-from anabranch.workers.export.model_folder import CONFIG, INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint
+from anabranch.workers.export.model_folder import INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint
+from anabranch.workers.export.origin import CONFIG
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import buffers_of, trainable
 from tests.support.checkpoints import entries, flip, memory_url, save_model
@@ -482,9 +483,15 @@ def test_an_older_library_saves_tensors_under_the_names_that_it_has_in_memory(mo
 @pytest.mark.filterwarnings("ignore::UserWarning:peft")
 @pytest.mark.parametrize(
     ("target", "whole", "added"),
-    [("lm_head", None, 0), ("embed_tokens", None, 0), ("q_proj", ["lm_head"], 0), ("q_proj", ["embed_tokens"], 0),
-     ("q_proj", ["embed_tokens", "lm_head"], 3), ("q_proj", None, 3)],
-)  # fmt: skip
+    [
+        ("lm_head", None, 0),
+        ("embed_tokens", None, 0),
+        ("q_proj", ["lm_head"], 0),
+        ("q_proj", ["embed_tokens"], 0),
+        ("q_proj", ["embed_tokens", "lm_head"], 3),
+        ("q_proj", None, 3),
+    ],
+)
 async def test_a_merged_tied_model_keeps_its_logits_and_stops_after_its_turn(tmp_path, target, whole, added):
     import peft
 

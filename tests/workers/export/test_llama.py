@@ -25,9 +25,15 @@ from tests.support.wait import wait_until
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")  # to PEFT, of what transformers will rename
 
 MODEL = {
-    "vocab_size": 64, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2, "num_attention_heads": 4,
-    "num_key_value_heads": 2, "max_position_embeddings": 128, "head_dim": 16,
-}  # fmt: skip
+    "vocab_size": 64,
+    "hidden_size": 64,
+    "intermediate_size": 96,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 128,
+    "head_dim": 16,
+}
 PROMPT = [1, 40, 33, 50, 7, 12, 61, 20]
 SOCKET = "llama.sock"
 LAYERS = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]

@@ -25,11 +25,17 @@ SPEC = make_spec("tuned", rounds={"fragments": 1})
 IDS = torch.arange(248, 260)[None]
 PROMPT = {"num_virtual_tokens": 3}
 SETTINGS = {
-    "PROMPT_TUNING": PROMPT, "PREFIX_TUNING": PROMPT, "P_TUNING": {**PROMPT, "encoder_hidden_size": 8},
-    "ADAPTION_PROMPT": {"adapter_len": 2, "adapter_layers": 1}, "C3A": {"block_size": 8},
-    "TRAINABLE_TOKENS": {"token_indices": [250]}, "VBLORA": {"vector_length": 8}, "ADALORA": {"total_step": 9},
-    "CARTRIDGE": {**PROMPT, "num_frozen_tokens": 0}, "MULTITASK_PROMPT_TUNING": PROMPT,
-}  # fmt: skip
+    "PROMPT_TUNING": PROMPT,
+    "PREFIX_TUNING": PROMPT,
+    "P_TUNING": {**PROMPT, "encoder_hidden_size": 8},
+    "ADAPTION_PROMPT": {"adapter_len": 2, "adapter_layers": 1},
+    "C3A": {"block_size": 8},
+    "TRAINABLE_TOKENS": {"token_indices": [250]},
+    "VBLORA": {"vector_length": 8},
+    "ADALORA": {"total_step": 9},
+    "CARTRIDGE": {**PROMPT, "num_frozen_tokens": 0},
+    "MULTITASK_PROMPT_TUNING": PROMPT,
+}
 BY_TASK = ("POLY", "MULTITASK_PROMPT_TUNING")
 UNMERGEABLE = ("PROMPT_TUNING", "PREFIX_TUNING", "P_TUNING", "ADAPTION_PROMPT", "CARTRIDGE", "LILY", *BY_TASK)
 VARIANTS = [{"bias": "all"}, {"lora_bias": True}, {"trainable_token_indices": [250]}]

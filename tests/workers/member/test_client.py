@@ -17,7 +17,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from anabranch._util import compat
 from anabranch._util.system.memory import resident_bytes
 from anabranch.errors import LayoutMismatch, MemberRefused, ServerUnreachable, UnsuitableServer
 from anabranch.merge.fragments import Layout
@@ -209,8 +208,8 @@ async def test_a_repeated_registration_gives_one_incarnation(run_url: str, run_n
         await run.reach(0)
         request = messages.Register(nonce=life_of(worker.client).nonce, name="only")
         await run.post("only", request)
-        await wait_until(lambda: len(run.tape("joined")) == 2, "the repeat is answered")
-        assert {event["incarnation"] for event in run.tape("joined")} == {worker.client.incarnation}
+        await wait_until(lambda: len(run.event_log("joined")) == 2, "the repeat is answered")
+        assert {event["incarnation"] for event in run.event_log("joined")} == {worker.client.incarnation}
 
 
 def test_made_up_names_differ() -> None:
@@ -316,7 +315,7 @@ async def test_a_call_that_a_catch_up_overtook_is_still_answered(run_url: str, r
         await gate.waiting.wait()
         merged, seen = run.versions()[0], life_of(worker.client).ledger.last_read
         await run.post("only", messages.Register(nonce=life_of(worker.client).nonce, name="only"))
-        await wait_until(lambda: len(run.tape("joined")) == 2, "an entry that will be missing")
+        await wait_until(lambda: len(run.event_log("joined")) == 2, "an entry that will be missing")
         await send_command(run.redis, run.keys, "resume")
         await wait_until(lambda: bool(run.state.rounds), "it is called")
         await _forget_entries(run, seen, "resume")
@@ -345,7 +344,7 @@ async def test_it_learns_outcomes_it_missed_from_the_state(run_url: str, run_nam
         gate.open.set()
         await wait_until(lambda: ledger.has_outcome(0, missed - 1), "the outcome is known")
         await wait_until(lambda: adopted(worker) == run.versions(), "it adopted")
-        assert run.tape("settled") == [], "nothing had to be sent again to be told"
+        assert run.event_log("settled") == [], "nothing had to be sent again to be told"
         await send_command(run.redis, run.keys, "resume")
         await run.reach(missed + 2)
         await books_agree(run)
@@ -371,9 +370,9 @@ async def test_a_payload_that_vanished_is_sent_again(run_url: str, run_name: str
             return claim
 
         blobs.put = leaky
-        await wait_until(lambda: len(run.tape("resend")) >= 2, "the synchronizer asks for it again")
+        await wait_until(lambda: len(run.event_log("resend")) >= 2, "the synchronizer asks for it again")
         await run.reach(run.versions()[0] + 3)
-        assert run.tape("rejected") == []
+        assert run.event_log("rejected") == []
         await books_agree(run)
 
 
@@ -422,11 +421,11 @@ async def test_a_nan_is_rejected_and_the_worker_goes_on(
     async with bench(run_url, make_spec(run_name, workers={"adoption": "overwrite"})) as run:
         worker = run.add("only", QUICK, store=lambda layout: ScriptedStore(layout, script))
         await run.reach(4)
-        rejected = await run.taped("rejected", 2)
+        rejected = await run.logged_events("rejected", 2)
         assert len(rejected) == 2
         assert all("non-finite" in event["reason"] for event in rejected)
         assert all(np.isfinite(run.theta(p)).all() for p in range(2))
-        assert [event["incarnation"] for event in run.tape("joined")] == [worker.client.incarnation]
+        assert [event["incarnation"] for event in run.event_log("joined")] == [worker.client.incarnation]
         await books_agree(run)
 
 
@@ -445,7 +444,9 @@ async def test_closed_while_it_lives_it_joins_anew(run_url: str, run_name: str) 
             return
 
         frozen.client._heartbeats.report = silence
-        await wait_until(lambda: any(e["incarnation"] == first for e in run.tape("closed")), "its books are closed")
+        await wait_until(
+            lambda: any(e["incarnation"] == first for e in run.event_log("closed")), "its books are closed"
+        )
         frozen.client._heartbeats.report = report
         await wait_until(lambda: frozen.client.incarnation > first, "it has a new incarnation")
         assert life.number == first
@@ -480,7 +481,8 @@ async def test_a_farewell_leaves_no_lost_tokens(run_url: str, run_name: str) -> 
         assert ledger.processed == pytest.approx(ledger.applied + ledger.rejected + ledger.discarded)
         assert ledger.applied > 0
         await wait_until(  # the core knows before it is stored
-            lambda: any(event["reason"] == "leaver left: enough" for event in run.tape("gone")), "the tape says why"
+            lambda: any(event["reason"] == "leaver left: enough" for event in run.event_log("gone")),
+            "the event log says why",
         )
 
 
@@ -539,7 +541,7 @@ def test_where_the_system_does_not_say_it_no_memory_is_reported(monkeypatch: pyt
     def missing(*_: object, **__: object) -> str:
         raise FileNotFoundError
 
-    monkeypatch.setattr("pathlib.Path.read_text", missing)
+    monkeypatch.setattr("psutil.Process.memory_info", missing)
     assert resident_bytes() == 0
 
 
@@ -601,30 +603,32 @@ async def test_workers_train_on_while_the_server_is_away(server_factory: ServerF
         assert all(w.step > s + 50 for w, s in zip(workers, steps, strict=True)), "they train without a server"
         await asyncio.to_thread(server.start)
         await run.reach(max(merged) + 3)
-        assert [len(run.tape("joined")), len(run.tape("gone"))] == [2, 0], "nobody was thought dead"
+        assert [len(run.event_log("joined")), len(run.event_log("gone"))] == [2, 0], "nobody was thought dead"
         await books_agree(run)
 
 
-async def test_who_sends_parcels_goes_on_when_the_server_comes_back(server_factory: ServerFactory) -> None:
+async def test_who_sends_pushes_goes_on_when_the_server_comes_back(server_factory: ServerFactory) -> None:
     server = server_factory(appendfsync="always")
     async with bench(f"{server.url}?run=outage", make_spec("outage", workers={"heartbeat_s": 1.0})) as run:
         run.add("near", QUICK)
         await run.reach(1)
         far = SyntheticWorker(run.url.limited("100kbit", "100kbit"), "far", QUICK)
-        async with compat.TaskGroup() as group:
+        async with asyncio.TaskGroup() as group:
             leaving = asyncio.Event()
             group.create_task(far.run(leaving.is_set))
 
-            def parcels() -> int:
-                return sum(v["parcel"] > 0 for event in run.tape("merged") for v in event["verdicts"])
+            def pushes() -> int:
+                return sum(v["parcel"] > 0 for event in run.event_log("merged") for v in event["verdicts"])
 
-            await wait_until(lambda: parcels() >= 2, "its parcels are merged")
+            await wait_until(lambda: pushes() >= 2, "its pushes are merged")
             await asyncio.to_thread(server.kill)
             await asyncio.to_thread(server.start)
-            before = parcels()
-            await wait_until(lambda: parcels() > before, "they still are")
+            before = pushes()
+            await wait_until(lambda: pushes() > before, "they still are")
             leaving.set()
-        assert [event["name"] for event in run.tape("joined")] == ["near", "far"], "it did not have to begin anew"
+        assert [event["name"] for event in run.event_log("joined")] == ["near", "far"], (
+            "it did not have to begin anew"
+        )
         await books_agree(run)
 
 

@@ -73,14 +73,30 @@ async def test_nothing_is_left_of_a_run_that_was_removed(
 
 def test_a_heartbeat_has_all_that_was_measured() -> None:
     vitals = Vitals(
-        step_s=0.5, loss=2.5, train_s=7.0, rest_s=3.0, life_s=11.0, idle=True, waiting_for_data=True,
+        step_s=0.5,
+        loss=2.5,
+        train_s=7.0,
+        rest_s=3.0,
+        life_s=11.0,
+        idle=True,
+        waiting_for_data=True,
         heldout_loss=2.25,
-        measured_tokens=500, load=Load(pressure=0.5), yielded_s=1.0, logged={"accuracy": 0.75},
-    )  # fmt: skip
+        measured_tokens=500,
+        load=Load(pressure=0.5),
+        yielded_s=1.0,
+        logged={"accuracy": 0.75},
+    )
     books = {
-        "steps": 14, "processed": 1400, "adopted": [3], "held": [100], "discarded": [5], "pending": [95], "read": 9,
-        "leased": 2, "leases": [RangeProgress(number=2, delivered=10, settled=5)],
-    }  # fmt: skip
+        "steps": 14,
+        "processed": 1400,
+        "adopted": [3],
+        "held": [100],
+        "discarded": [5],
+        "pending": [95],
+        "read": 9,
+        "leased": 2,
+        "leases": [RangeProgress(number=2, delivered=10, settled=5)],
+    }
     learner: Any = SimpleNamespace(timeline="0-a", ledger=SimpleNamespace(report=lambda: books))
     process = {"bytes_sent": 800, "memory_bytes": 900, "transfer_s": 0.25, "uploading": True, "downloading": True}
     measured = {name: value for name, value in vars(vitals).items() if name not in ("waiting_for_data", "yielded_s")}
@@ -121,14 +137,24 @@ def test_a_members_heartbeat_says_what_its_process_measures(nobody: str, monkeyp
     monkeypatch.setattr("anabranch.workers.member.client.resident_bytes", lambda: 900)
     client = Client(RunUrl.parse(f"{nobody}?run=r"), Identity("w"))
     books = {
-        "steps": 1, "processed": 2, "adopted": [3], "held": [2], "discarded": [0], "pending": [2], "read": 9,
-        "leased": 0, "leases": [],
-    }  # fmt: skip
+        "steps": 1,
+        "processed": 2,
+        "adopted": [3],
+        "held": [2],
+        "discarded": [0],
+        "pending": [2],
+        "read": 9,
+        "leased": 0,
+        "leases": [],
+    }
     learner = SimpleNamespace(timeline="0-a", ledger=SimpleNamespace(report=lambda: books))
     life: Any = SimpleNamespace(
-        number=7, learner=learner, transfers=SimpleNamespace(transfer_s=0.25), record=SimpleNamespace(schema=14),
-        outbox=SimpleNamespace(is_uploading=True), is_downloading=True,
-    )  # fmt: skip
+        number=7,
+        learner=learner,
+        transfers=SimpleNamespace(transfer_s=0.25),
+        outbox=SimpleNamespace(is_uploading=True),
+        is_downloading=True,
+    )
     client.current, client._lasting.bytes_sent = life, 800
     assert client._progress() is None, "before it has joined"
     client.joined.set()

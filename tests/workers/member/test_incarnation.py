@@ -182,9 +182,16 @@ async def test_what_is_said_to_us_acts(bench, monkeypatch):
     monkeypatch.setattr(lasting.range_requests, "answered", heard.append)
     bench.wanted.clear()
     merged = messages.Merged(
-        round=1, fragment=1, timeline="0-a", version=3, claim=claim, closed="all arrived", verdicts=[verdict],
-        tokens=70, reason="",
-    )  # fmt: skip
+        round=1,
+        fragment=1,
+        timeline="0-a",
+        version=3,
+        claim=claim,
+        closed="all arrived",
+        verdicts=[verdict],
+        tokens=70,
+        reason="",
+    )
     for said, acts in (
         (merged, [[verdict]]),
         (merged.model_copy(update={"timeline": "1-b"}), ["reads the state"]),
@@ -276,9 +283,9 @@ async def test_last_work_that_could_not_be_sent_is_said(
     bench.lasting.stopped = stopped
     bench.life.outbox.flush = asyncio.Event().wait
     await bench.life.finish(0.0)
-    assert caplog.messages == [
-        "leaving without the last contributions: they could not be sent in 0.0 s"
-    ] * (stopped is None)  # fmt: skip
+    assert caplog.messages == ["leaving without the last contributions: they could not be sent in 0.0 s"] * (
+        stopped is None
+    )
 
 
 def call_of_round(number):

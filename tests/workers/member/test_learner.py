@@ -365,14 +365,14 @@ def test_where_nothing_was_trained_there_is_nothing_to_copy(bench: Bench) -> Non
 # --- whatever way work leaves -----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("way", ["an answer", "an answer from a copy", "a parcel", "the last"])
+@pytest.mark.parametrize("way", ["an answer", "an answer from a copy", "a push", "the last"])
 def test_all_that_belongs_to_work_goes_along_and_buffers_are_not_rounded(way: str) -> None:
     layout = plan_layout([TensorSpec("matrix", (64,)), TensorSpec("mean", (2,), "statistic")], 1)
     bench = Bench("int4", "rebase", layout)
     bench.offer(3)
     bench.boundary()
     bench.learner.switch_timeline("2-x")
-    bench.learner.distant = way == "a parcel"
+    bench.learner.distant = way == "a push"
     if way == "an answer from a copy":
         for number in range(1, 4):
             bench.now += 1.0
@@ -389,7 +389,7 @@ def test_all_that_belongs_to_work_goes_along_and_buffers_are_not_rounded(way: st
     assert isinstance(sent, Outgoing)
     np.testing.assert_array_equal(sent.encoded.as_sent()[64:], delta[64:])
     assert not np.array_equal(sent.encoded.as_sent()[:64], delta[:64])
-    work = UnmergedWork(3, 10, 1, Figures(processed=10, discarded=0, pending=10), int(way == "a parcel"))
+    work = UnmergedWork(3, 10, 1, Figures(processed=10, discarded=0, pending=10), int(way == "a push"))
     called = 7 if "answer" in way else 0
     assert sent == Outgoing(0, called, "2-x", bytes([3]) * 32, work, 1.5, sent.encoded, needed_again=True)
 
@@ -582,19 +582,19 @@ def test_what_the_run_refused_for_what_it_is_is_carried_on_by_no_policy(adoption
     np.testing.assert_array_equal(values(bench.sent[-1]), np.full(3, 0.5, np.float32))
 
 
-def test_of_one_base_a_few_parcels_are_kept_however_often_its_rounds_fail() -> None:
+def test_of_one_base_a_few_pushes_are_kept_however_often_its_rounds_fail() -> None:
     bench = begun("rebase")
-    parcels = []
+    pushes = []
     for number in range(1, 9):
         bench.train()
         bench.receive(1.0, call(number=number))
         bench.boundary()
         sent = bench.sent[-1]
         assert isinstance(sent, Outgoing)
-        parcels.append(weakref.ref(sent.encoded))
+        pushes.append(weakref.ref(sent.encoded))
     bench.sent.clear()
     del sent
-    assert [encoded() is not None for encoded in parcels] == [False] * 4 + [True] * 4
+    assert [encoded() is not None for encoded in pushes] == [False] * 4 + [True] * 4
 
 
 def test_rebase_carries_on_everything_that_came_late() -> None:
@@ -758,7 +758,7 @@ def test_work_that_was_refused_for_its_length_sends_nobody_back() -> None:
     assert not bench.learner.non_finite, "nobody has to look through what the optimizer keeps"
 
 
-# --- parcels ------------------------------------------------------------------------------------------------
+# --- pushes ------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -771,13 +771,13 @@ def distant():
     return bench
 
 
-def outcome(bench, parcel, fragment=0, *, applied=True):
-    tokens = next(item.work.tokens for item in bench.sent if item.work.push == parcel)
+def outcome(bench, push, fragment=0, *, applied=True):
+    tokens = next(item.work.tokens for item in bench.sent if item.work.push == push)
     verdict = {"incarnation": 1, "fragment": fragment, "base": 0, "applied": applied, "tokens": tokens}
-    bench.ledger.record_outcome(Verdict(**verdict, parcel=parcel))
+    bench.ledger.record_outcome(Verdict(**verdict, parcel=push))
 
 
-def test_a_distant_worker_sends_one_parcel_after_the_other_whenever_its_network_is_free(distant):
+def test_a_distant_worker_sends_one_push_after_the_other_whenever_its_network_is_free(distant):
     for _ in range(3):
         distant.train()
         distant.boundary()
@@ -791,7 +791,7 @@ def test_a_distant_worker_sends_one_parcel_after_the_other_whenever_its_network_
     assert len(distant.sent) == 2, "both are on their way"
 
 
-def test_a_parcel_has_only_work_that_no_earlier_one_had(distant):
+def test_a_push_has_only_work_that_no_earlier_one_had(distant):
     distant.train(by=0.25)
     distant.boundary()
     outcome(distant, 1)
@@ -844,7 +844,7 @@ def test_the_work_of_a_fragment_leaves_just_before_its_new_version_is_adopted(di
     np.testing.assert_array_equal(distant.store.theta[1], np.full(3, 7.0, np.float32))
 
 
-def test_who_is_called_again_declines_while_a_parcel_is_on_its_way(distant):
+def test_who_is_called_again_declines_while_a_push_is_on_its_way(distant):
     distant.train()
     distant.boundary()
     distant.learner.distant = False
@@ -859,7 +859,7 @@ def test_who_is_called_again_declines_while_a_parcel_is_on_its_way(distant):
     assert (distant.sent[-1].work.push, distant.sent[-1].round) == (0, 2)
 
 
-def test_leaving_it_sends_what_no_parcel_has(distant):
+def test_leaving_it_sends_what_no_push_has(distant):
     distant.train()
     distant.boundary()
     distant.train()
@@ -869,7 +869,7 @@ def test_leaving_it_sends_what_no_parcel_has(distant):
     assert (second.discarded, second.pending) == (0, 20)
 
 
-def test_an_incarnation_is_over_where_a_parcels_outcome_was_lost(distant):
+def test_an_incarnation_is_over_where_a_pushes_outcome_was_lost(distant):
     distant.train()
     distant.boundary()
     outcome(distant, 1)
@@ -880,7 +880,7 @@ def test_an_incarnation_is_over_where_a_parcels_outcome_was_lost(distant):
     assert "lost an outcome" in distant.learner.lost_to(view, "0-old")
 
 
-def test_a_parcel_on_a_version_that_is_gone_is_lost(distant):
+def test_a_push_on_a_version_that_is_gone_is_lost(distant):
     distant.offer(1)
     distant.boundary()
     distant.train()
@@ -890,7 +890,7 @@ def test_a_parcel_on_a_version_that_is_gone_is_lost(distant):
     assert "lacks the base version" in distant.learner.lost_to(shown(0), "0-old")
 
 
-def test_during_a_long_step_as_many_parcels_leave_as_the_network_takes(distant):
+def test_during_a_long_step_as_many_pushes_leave_as_the_network_takes(distant):
     """Each takes it two seconds."""
 
     def sent_by(now, step_s):
@@ -911,8 +911,8 @@ def test_during_a_long_step_as_many_parcels_leave_as_the_network_takes(distant):
 
 
 @pytest.mark.parametrize(("above", "left"), [(0.5, 10), (0.51, 0)])
-def test_of_work_beside_parcels_next_to_nothing_is_not_carried_on_either(above, left):
-    """Half of the tokens since the base are in no parcel."""
+def test_of_work_beside_pushes_next_to_nothing_is_not_carried_on_either(above, left):
+    """Half of the tokens since the base are in no push."""
     bench = Bench(adoption=Rebase(above))
     bench.offer(0)
     bench.boundary()

@@ -46,10 +46,17 @@ def test_it_says_what_it_measured_and_nothing_before_it_did(monkeypatch: pytest.
     client.current, client._lasting.bytes_sent = life, 800
     client.joined.set()
     assert client.figures() == {
-        "joined": 1.0, "steps_total": 14, "tokens_trained_total": 1400, "step_seconds": 0.5, "loss": 2.5,
-        "training_seconds_total": 7.0, "resting_seconds_total": 3.0, "sent_bytes_total": 800, "memory_bytes": 900,
+        "joined": 1.0,
+        "steps_total": 14,
+        "tokens_trained_total": 1400,
+        "step_seconds": 0.5,
+        "loss": 2.5,
+        "training_seconds_total": 7.0,
+        "resting_seconds_total": 3.0,
+        "sent_bytes_total": 800,
+        "memory_bytes": 900,
         "pressure_ratio": 0.25,
-    }  # fmt: skip
+    }
     client._lasting.stop("over")
     assert client.figures()["joined"] == 0.0
 

@@ -15,7 +15,7 @@ import pytest
 from anabranch._version import VERSION
 from anabranch.model import layout_for
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.messages import FULL, Closed, Refused, Stop, Welcome
+from anabranch.queue.protocol.messages import Closed, Refused, Stop, Welcome
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.member import registration
 from anabranch.workers.member.connection import RunConnection
@@ -57,7 +57,7 @@ def test_it_is_looked_at_for_some_heartbeats(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_place_in_a_full_run_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A laptop that wakes up finds its place taken: training goes on there, and must not end with an error."""
     clock, asks = asking(monkeypatch)
-    full = refused().model_copy(update={"reason": f"{FULL}: limits.max_members = 3"})
+    full = refused().model_copy(update={"is_full": True})
     for _ in range(1000):
         assert not asks._is_final(full, b"1:a")
         clock.now += HEARTBEAT_S
@@ -73,7 +73,7 @@ async def test_who_found_the_run_full_joins_once_somebody_has_left(
         first = run.add("a", Pace(step_s=0.005))
         await run.reach(0)
         late = run.add("b", Pace(step_s=0.005))
-        await run.taped("turned away")
+        await run.logged_events("turned away")
         await first.client.leave("done")
         run.kill("a")
         await wait_until(lambda: run.tasks["b"].done() or late.client.joined.is_set(), "it has joined")
@@ -130,7 +130,7 @@ async def test_it_asks_until_it_is_let_in_or_the_run_is_over(monkeypatch, caplog
     script = [
         [Welcome(incarnation=8, name="w", nonce=bytes(16)), refused(retry=False)],  # somebody else's
         [Closed(incarnations=[3], reason="left")],
-        [Refused(**mine, reason=f"{FULL}: limits.max_members = 3")],
+        [Refused(**mine, reason="the run is full", is_full=True)],
         [],
         [Closed(incarnations=[4], reason="left")],
         [Refused(**mine, reason="'w' is in use")],
@@ -142,8 +142,8 @@ async def test_it_asks_until_it_is_let_in_or_the_run_is_over(monkeypatch, caplog
         clock.now += HEARTBEAT_S / 2
         return script.pop(0)
 
-    async def post(request, schema):
-        assert (request, schema) == (asks._request, asks._record.schema)
+    async def post(request):
+        assert request == asks._request
         did.append("asks")
 
     async def answer(said):
@@ -206,10 +206,19 @@ def test_who_joins_says_everything_of_itself() -> None:
     identity = Identity("w", "A100", "evaluator", "cuda", can_init=False, task="x" * 201, step=7, beside=True)
     said = registration.Registration(connection, RunRecord(spec, None), identity, layout)._request
     assert said.model_dump(exclude={"nonce"}) == {
-        "name": "w", "label": "A100", "role": "evaluator", "layout_hash": layout.hash, "can_init": False,
-        "device": "cuda", "release": VERSION, "task": "x" * 200, "evaluates": False, "quantization": "",
-        "step": 7, "beside": True,
-    }  # fmt: skip
+        "name": "w",
+        "label": "A100",
+        "role": "evaluator",
+        "layout_hash": layout.hash,
+        "can_init": False,
+        "device": "cuda",
+        "release": VERSION,
+        "task": "x" * 200,
+        "evaluates": False,
+        "quantization": "",
+        "step": 7,
+        "beside": True,
+    }
 
 
 async def test_after_a_lost_connection_it_listens_from_the_end_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -109,13 +109,12 @@ def test_codebooks_do_not_drift_apart():
 
 
 @pytest.mark.parametrize(
-    ("now", "version", "carries", "result"),
-    [(5, 8, True, 8), (7, 5, True, 7), (7, 8, True, 8), (7, 2, True, 6), (np.inf, 2, True, 2), (7, 5, False, 5)],
+    ("now", "version", "result"),
+    [(5, 8, 8), (7, 5, 7), (7, 8, 8), (7, 2, 6), (np.inf, 2, 2)],
 )
-def test_the_rule_for_one_element(now, version, carries, result):
+def test_the_rule_for_one_element(now, version, result):
     worker = Worker()
     store, codes = worker.store, worker.model.codes
-    store.carries_buffers = carries
     store.load(0, store.initial(0))
     codes.fill_(version)
     theta = store.initial(0)

@@ -121,7 +121,7 @@ async def test_two_workers_averages_are_weighted_by_tokens(run_url: str, run_nam
             return min(run.versions()) >= 12
 
         await wait_until(trained, "both contribute")
-        assert {len(event["weights"]) for event in run.tape("merged")} == {2}
+        assert {len(event["weights"]) for event in run.event_log("merged")} == {2}
         means = run_model(run)["1.running_mean"]
         assert (means < -0.5).all(), means
         assert (means > -1).all(), means

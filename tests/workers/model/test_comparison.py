@@ -62,10 +62,13 @@ def test_the_first_difference_is_refused_unless_it_is_allowed(bases, caplog, cha
 @pytest.mark.parametrize(
     "changes",
     [
-        {"dtype": torch.bfloat16}, {"dtype": torch.float16}, {"labels": None}, {"tokens": "x"},
+        {"dtype": torch.bfloat16},
+        {"dtype": torch.float16},
+        {"labels": None},
+        {"tokens": "x"},
         {"attention_dropout": 0.5, "use_cache": False, "pad_token_id": 3, "lora": {"lora_dropout": 0.5}},
     ],
-)  # fmt: skip
+)
 def test_the_same_model_in_another_form_is_accepted_silently(bases, caplog, changes):
     one, other = member(bases), member(bases, **changes)
     compare(*one, other[1], allow=False)

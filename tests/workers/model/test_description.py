@@ -45,9 +45,10 @@ def test_a_model_is_described_as_its_libraries_write_it():
     assert described(model) == {"architecture": architecture, "name": "owner/name"}
     config = {"r": 4, "target_modules": {"v_proj", "q_proj"}, "peft_type": Kind.LORA}
     assert described(Adapted(model, default=config)) == {
-        "architecture": architecture, "name": "owner/name",
+        "architecture": architecture,
+        "name": "owner/name",
         "adapters": {"default": {"r": 4, "target_modules": ["q_proj", "v_proj"], "peft_type": "Kind.LORA"}},
-    }  # fmt: skip
+    }
 
 
 def test_a_model_that_cannot_describe_itself_trains_all_the_same(caplog):

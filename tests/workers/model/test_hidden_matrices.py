@@ -35,10 +35,16 @@ class Layers(nn.Module):
 
 def test_layers_weights_are_hidden_and_nothing_else_is() -> None:
     model = Layers(
-        linear=nn.Linear(4, 3), conv=nn.Conv2d(2, 3, 3), up=nn.ConvTranspose1d(2, 3, 3), norm=nn.LayerNorm(4),
-        table=nn.Embedding(9, 4), bag=nn.EmbeddingBag(9, 4), memory=nn.LSTM(4, 4), frozen=nn.Linear(4, 4),
+        linear=nn.Linear(4, 3),
+        conv=nn.Conv2d(2, 3, 3),
+        up=nn.ConvTranspose1d(2, 3, 3),
+        norm=nn.LayerNorm(4),
+        table=nn.Embedding(9, 4),
+        bag=nn.EmbeddingBag(9, 4),
+        memory=nn.LSTM(4, 4),
+        frozen=nn.Linear(4, 4),
         computed=nn.utils.parametrizations.weight_norm(nn.Linear(4, 3)),
-    )  # fmt: skip
+    )
     model.register_parameter("positions", nn.Parameter(torch.zeros(7, 4)))
     model.get_submodule("frozen").requires_grad_(False)
     assert hidden(model) == {"linear.weight", "conv.weight", "up.weight"}

@@ -98,9 +98,13 @@ def adopt(adopter: Adopter, model: torch.nn.Module, value: float) -> None:
 
 Kind = Callable[[Parameters], torch.optim.Optimizer]
 KINDS: list[tuple[Kind, torch.dtype]] = [
-    (ScheduleFree, torch.float32), (Masters, torch.bfloat16), (GroupMasters, torch.bfloat16),
-    (Masters, torch.float32), (Lookahead, torch.float32), (lambda p: NeedsMore(p, torch.ones(1)), torch.bfloat16),
-]  # fmt: skip
+    (ScheduleFree, torch.float32),
+    (Masters, torch.bfloat16),
+    (GroupMasters, torch.bfloat16),
+    (Masters, torch.float32),
+    (Lookahead, torch.float32),
+    (lambda p: NeedsMore(p, torch.ones(1)), torch.bfloat16),
+]
 
 
 @pytest.mark.parametrize(("kind", "dtype"), KINDS)

@@ -354,9 +354,12 @@ def unusable(*_):
 def test_at_a_step_boundary_states_change_hands(caplog, asked, arrived, wanted, store, told, whole):
     found = []
     warm = SimpleNamespace(
-        wanted=asked, arrived=arrived, give=lambda mine: found.append(("give", mine)),
-        tried=lambda reason: found.append(("tried", reason)), came_too_late=lambda: found.append("too late"),
-    )  # fmt: skip
+        wanted=asked,
+        arrived=arrived,
+        give=lambda mine: found.append(("give", mine)),
+        tried=lambda reason: found.append(("tried", reason)),
+        came_too_late=lambda: found.append("too late"),
+    )
     ours = SimpleNamespace(drop=lambda: found.append("drop"), **store)
     with caplog.at_level(logging.INFO, logger="anabranch"):
         assert exchange(warm, ours, lambda function: function(), wanted=wanted) == whole

@@ -7,7 +7,6 @@ import pytest
 import torch
 import transformers
 
-from anabranch._util import compat
 from anabranch.frontends.task_runner.member_options import MemberOptions
 from anabranch.frontends.task_runner.run import run_worker
 from anabranch.frontends.task_runner.shutdown import Ending
@@ -80,7 +79,7 @@ async def test_late_workers_of_any_precision_train_on_the_same_commit(main, run_
     (tmp_path / "a.txt").write_text("a few words " * 500)
     spec = make_spec(run_name, task={"name": "hf", "options": {**OPTIONS, "data": str(tmp_path / "a.txt")}})
     flags = {"small": {"load_in_4bit": True}, "old": {"dtype": "float16"}, "new": {"dtype": "bfloat16"}}
-    async with bench(run_url, spec) as run, compat.TaskGroup() as workers:
+    async with bench(run_url, spec) as run, asyncio.TaskGroup() as workers:
         try:
             for name, own in flags.items():
                 options = MemberOptions(name, task_options=own)

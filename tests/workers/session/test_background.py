@@ -125,3 +125,38 @@ def test_it_joins_serves_and_stays_until_it_is_left():
     assert (background.is_open, thread.is_alive(), wake.is_set()) == (False, False, True)
     assert done == [("record", "store of record", "layout"), "work", ("done", 5.0), "closed"]
     background.check()
+
+
+class FailingClient:
+    """It fails while it leaves, and needs a moment for its leave message."""
+
+    stopped = None
+
+    def __init__(self):
+        self.events = []
+        self.is_serving = threading.Event()
+        self._is_leaving = asyncio.Event()
+
+    async def open(self, stack):
+        stack.callback(self.events.append, "closed")
+
+    async def serve(self, *_):
+        self.is_serving.set()
+        await self._is_leaving.wait()
+        raise ConnectionError
+
+    async def leave(self, *_):
+        self._is_leaving.set()
+        await asyncio.sleep(0.05)
+        self.events.append("left")
+
+
+def test_an_error_while_leaving_waits_for_the_leave_message():
+    client = FailingClient()
+    background = Background(client, lambda _: (None, None), threading.Event())
+    background.start()
+    assert client.is_serving.wait(60)
+    background.end("done", 60.0)
+    assert client.events == ["left", "closed"]
+    with pytest.raises(ConnectionError):
+        background.check()

@@ -35,6 +35,8 @@ async def test_the_workers_own_state_survives_an_evaluation(run_url, run_name, f
             reason = (
                 "a no longer evaluates checkpoints: OSError; see its log" if fails else "held-out loss 1.5000 at 0"
             )
-            await wait_until(lambda: any(reason in event["reason"] for event in run.synchronizer.tape.recent), reason)
+            await wait_until(
+                lambda: any(reason in event["reason"] for event in run.synchronizer.event_log.recent), reason
+            )
         finally:
             await asyncio.to_thread(session.close, drain_s=1)

@@ -14,8 +14,7 @@ from torch.utils.data import DataLoader
 from anabranch.frontends.huggingface.own_seed import note_seed
 from anabranch.hook.startup import sitecustomize
 from anabranch.identity.script import Script
-from anabranch.workers.common.torch_versions import has_torch
-from anabranch.workers.data_order import numpy_bit_generator, restored_globals
+from anabranch.workers.data_order import restored_globals
 from anabranch.workers.session import generators
 from anabranch.workers.session.generators import new_data_seed, reseed_unseeded, training_draws
 
@@ -34,7 +33,7 @@ def set_bit_generator(bit_generator):
 @contextmanager
 def launched(*seeded):
     """Put the generators into the state of a launched script that has seeded some of them."""
-    bit_generator = numpy_bit_generator()
+    bit_generator = np.random.get_bit_generator()
     with restored_globals(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(sitecustomize, "_common_seed", "one launch")
         patch.setattr(sitecustomize, "_first_seeds", {})
@@ -73,10 +72,10 @@ def test_only_what_the_script_has_seeded_is_repeated_in_any_stage(seeded, reseed
                     draws.append(drawn())
         return draws
 
-    assert list(map(repeated, run(), run())) == [set(SEEDS), set(seeded)] * 2
+    assert list(map(repeated, run(), run(), strict=True)) == [set(SEEDS), set(seeded)] * 2
 
 
-@pytest.mark.skipif(not has_torch((2, 13)), reason="`torch.randint` draws other numbers in older releases")
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="`torch.randint` draws other numbers in older releases")
 def test_a_seeded_script_draws_what_it_drew_in_release_0_12():
     with launched(*SEEDS), training_draws(new_data_seed("a", 0, (0, 1))):
         numbers = (random.getrandbits(32), np.random.randint(2**31), torch.initial_seed())

@@ -5,7 +5,7 @@ import inspect
 import pytest
 
 import anabranch
-from anabranch.workers.island import Island
+from anabranch.workers.distributed.island import Island
 
 
 @pytest.mark.parametrize("kind", [anabranch.Session, Island])

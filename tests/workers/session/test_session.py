@@ -19,7 +19,6 @@ import pytest
 import torch
 
 import anabranch
-from anabranch._util import compat
 from anabranch.errors import CommandRefused, LayoutMismatch, MemberRefused, ServerUnreachable, UsageError
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.client.streams import send_command
@@ -257,7 +256,7 @@ async def test_members_that_follow_hold_equal_parameters(run_url: str, run_name:
             assert equal(parameters(watchers[0]), parameters(watchers[1]))
             assert equal(parameters(watchers[0]), run.given_model())
         assert run.state.counts.get("ledger mismatches", 0) == 0
-        assert {len(event["weights"]) for event in run.tape("merged")} == {2}
+        assert {len(event["weights"]) for event in run.event_log("merged")} == {2}
 
 
 async def test_it_learns_how_many_tokens_the_run_has_merged(run_url: str, run_name: str) -> None:
@@ -297,7 +296,7 @@ async def test_a_step_never_waits_for_the_network(server_factory: ServerFactory)
         assert longest < SILENT_S / 2, "one that waits for an answer takes as long as the silence"
         await train_until(session, model, run, min(run.versions()) + 2)
         assert sum(run.versions()) > merged
-        assert run.tape("gone") == []
+        assert run.event_log("gone") == []
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
@@ -393,7 +392,7 @@ async def test_whoever_measures_needs_no_task(run_url: str, run_name: str) -> No
         await send_command(run.redis, run.keys, "drain", key="judge", by="test")
         await measuring
         assert equal(parameters(judge), run.given_model())
-        assert (await run.taped("gone"))[-1]["reason"] == "judge left: drained (by test)"
+        assert (await run.logged_events("gone"))[-1]["reason"] == "judge left: drained (by test)"
 
 
 async def test_who_is_drained_ends_its_loop_and_its_last_work_counts(run_url: str, run_name: str) -> None:
@@ -508,7 +507,7 @@ def _io_threads() -> list[threading.Thread]:
 
 
 def reasons(run: Bench) -> list[str]:
-    return [event["reason"] for event in run.tape("gone")]
+    return [event["reason"] for event in run.event_log("gone")]
 
 
 async def test_leaving_the_block_says_farewell(run_url: str, run_name: str) -> None:
@@ -590,7 +589,7 @@ async def test_two_loops_share_a_dataset(run_url: str, run_name: str) -> None:
         async with joined(run, "one", one) as first, joined(run, "two", two) as second:
             await asyncio.gather(asyncio.to_thread(loop, first, one), asyncio.to_thread(loop, second, two))
             assert "epochs are done" in (first.stopped or "")
-        assert not run.tape("redone")
+        assert not run.event_log("redone")
         assert run.state.counts.get("ledger mismatches", 0) == 0
     assert len(seen) == len(set(seen)) == 399
 
@@ -637,7 +636,7 @@ async def test_who_waits_for_data_and_is_to_leave_ends_its_loop(run_url: str, ru
         waiting = asyncio.create_task(asyncio.to_thread(next, second.batches(data), None))
         await wait_until(lambda: any(member.idle for member in run.state.members.values()), "the other one waits")
         second.hurry()
-        async with compat.timeout(PATIENCE_S):
+        async with asyncio.timeout(PATIENCE_S):
             assert await waiting is None
 
 
@@ -647,7 +646,7 @@ async def test_a_loop_over_a_shared_dataset_ends_with_its_session(run_url: str, 
         batches = session.batches(data)
         await asyncio.to_thread(next, batches)
         await asyncio.to_thread(session.close)
-        async with compat.timeout(PATIENCE_S):
+        async with asyncio.timeout(PATIENCE_S):
             await asyncio.to_thread(list, batches)  # what it had been given
         assert session.stopped is None
 

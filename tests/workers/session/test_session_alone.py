@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 
-from anabranch._util.system import clocks
 from anabranch.errors import MemberRefused, UsageError
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import parse_spec
@@ -20,7 +19,7 @@ from anabranch.workers.data.datasets import TokenWindows
 from anabranch.workers.member.heartbeat import Vitals
 from anabranch.workers.member.updates.ledger import Ledger, UnmergedWork
 from anabranch.workers.member.updates.outgoing import Outgoing
-from anabranch.workers.session import Session, arrival, device_reads, leaving
+from anabranch.workers.session import Session, arrival, device_reads, leaving, step_timer
 from anabranch.workers.session import single as session_module
 from anabranch.workers.session.participation import Companion
 from tests.support.training.sessions import tiny
@@ -32,31 +31,53 @@ class Alone:
     def __init__(self, url, monkeypatch, *, model=None, **options):
         self.now, self.calls, self.takes = 100.0, [], {}
         record = RunRecord(parse_spec({}), None)
-        for module in (session_module, arrival, device_reads, leaving, clocks):
+        for module in (session_module, arrival, device_reads, leaving, step_timer):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         session = self.session = Session(url, model or tiny(), name="w", **options)
         call, self.vitals, self.ledger = self.call, Vitals(), Ledger(2)
         for fragment in range(2):
             self.ledger.adopt(fragment, 0)
         self.learner = SimpleNamespace(
-            ledger=self.ledger, non_finite=False,
+            ledger=self.ledger,
+            non_finite=False,
             boundary=lambda loss, send, step_s: call("boundary", loss, step_s, gives=[]),
-        )  # fmt: skip
+        )
         self.life = SimpleNamespace(
-            number=3, ledger=self.ledger, learner=self.learner, record=record, is_deferred=False, has_model=True,
+            number=3,
+            ledger=self.ledger,
+            learner=self.learner,
+            record=record,
+            is_deferred=False,
+            has_model=True,
             warm_start=SimpleNamespace(discard_parts=False, wanted=False, arrived=None, over=False),
             outbox=SimpleNamespace(submit=partial(call, "submit"), flush=lambda: "all is sent"),
-        )  # fmt: skip
+        )
         self.waiting = SimpleNamespace(what="", waited_s=2.0, on=partial(call, "waits"), over=lambda: None)
         session._membership.client = self.client = SimpleNamespace(
-            identity=session._client.identity, vitals=self.vitals, current=self.life, joined=Event(), stopped=None,
-            over=None, job=None, tokens=0, waiting=self.waiting, progressed=partial(call, "progressed"),
-            will_report=False, is_host_lost=False, is_drained=False,
-        )  # fmt: skip
+            identity=session._client.identity,
+            vitals=self.vitals,
+            current=self.life,
+            joined=Event(),
+            stopped=None,
+            over=None,
+            job=None,
+            tokens=0,
+            waiting=self.waiting,
+            progressed=partial(call, "progressed"),
+            will_report=False,
+            is_host_lost=False,
+            is_drained=False,
+        )
         session._membership.background = self.background = SimpleNamespace(
-            is_open=True, is_running=True, error=None, start=lambda: None, check=lambda: None,
-            call_soon=lambda function: function(), wait_for=partial(call, "wait"), end=partial(call, "end"),
-        )  # fmt: skip
+            is_open=True,
+            is_running=True,
+            error=None,
+            start=lambda: None,
+            check=lambda: None,
+            call_soon=lambda function: function(),
+            wait_for=partial(call, "wait"),
+            end=partial(call, "end"),
+        )
         session._rests = SimpleNamespace(rest=lambda trained_s, first: call("rest", trained_s, first))
         session._membership.wake = SimpleNamespace(wait=partial(call, "sleep"), clear=lambda: None)
         session._timer.begin()
@@ -115,7 +136,7 @@ def test_a_step_that_the_optimizer_left_out_is_a_boundary_and_no_training(alone)
     assert (its.vitals.train_s, its.ledger.report()["processed"]) == (5.0, 16)
 
 
-def test_a_diary_is_told_of_each_life_once(alone):
+def test_a_trace_is_told_of_each_life_once(alone):
     noted = []
     its = alone(diary=SimpleNamespace(note=lambda *what: noted.append(what)))
     for _ in range(2):

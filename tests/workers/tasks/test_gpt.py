@@ -127,10 +127,21 @@ def test_only_matrices_are_decayed(small: tuple[GPTTask, GPT]) -> None:
 
 
 OPTIONS = {
-    "context": 16, "layers": 1, "heads": 4, "width": 64, "lookback": 2, "batch": 5, "optimizer": "muon",
-    "learning_rate": 2e-2, "final_learning_rate": 1e-3, "warmup_tokens": 50, "total_tokens": 2000, "beta1": 0.5,
-    "beta2": 0.5, "weight_decay": 0.5,
-}  # fmt: skip
+    "context": 16,
+    "layers": 1,
+    "heads": 4,
+    "width": 64,
+    "lookback": 2,
+    "batch": 5,
+    "optimizer": "muon",
+    "learning_rate": 2e-2,
+    "final_learning_rate": 1e-3,
+    "warmup_tokens": 50,
+    "total_tokens": 2000,
+    "beta1": 0.5,
+    "beta2": 0.5,
+    "weight_decay": 0.5,
+}
 TEXT = {"data": "~/text", "column": "said", "encoding": "latin-1", "max_mb": 2}
 
 

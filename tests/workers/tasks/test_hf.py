@@ -242,7 +242,7 @@ def test_text_becomes_tokens_once_and_is_mapped(
 def test_text_in_another_encoding_is_an_error_or_converted(folder: Path, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("naïve, à la café. " * 500, encoding="latin-1")
     with pytest.raises(UsageError, match=r"a\.txt is not utf-8: byte 0xef at 2"):
-        task_of(folder, tmp_path).dataset()
+        task_of(folder, tmp_path, encoding="utf-8").dataset()
     tokens = task_of(folder, tmp_path, encoding="latin-1")._tokens.train
     (tmp_path / "a.txt").write_text("naïve, à la café. " * 500, encoding="utf-8")
     assert np.array_equal(task_of(folder, tmp_path)._tokens.train[:500], tokens[:500])
@@ -271,7 +271,7 @@ def test_characters_between_pieces_of_a_file_are_whole(
 ) -> None:
     (tmp_path / "a.txt").write_text("东京" * 2000, encoding="utf-8")
     whole = task_of(folder, tmp_path).tokenizer.decode(task_of(folder, tmp_path)._tokens.train)
-    monkeypatch.setattr("anabranch.workers.data.tokens._PIECE_BYTES", 1000)  # no multiple of 3
+    monkeypatch.setattr("anabranch.workers.data.decoding.PIECE_BYTES", 1000)  # no multiple of 3
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     task = task_of(folder, tmp_path)
     assert task.tokenizer.decode(task._tokens.train).count("东京") >= 0.99 * whole.count("东京") > 0
@@ -417,9 +417,12 @@ def test_a_model_for_conversations_answers_below_the_question():
 
 
 LEARNS: dict[str, dict[str, Any]] = {
-    "full": {}, "lora": LORA, "lora, bfloat16": {**LORA, "dtype": "bfloat16"}, "muon": {"optimizer": "muon"},
+    "full": {},
+    "lora": LORA,
+    "lora, bfloat16": {**LORA, "dtype": "bfloat16"},
+    "muon": {"optimizer": "muon"},
     "muon, lora": {**LORA, "optimizer": "muon", "learning_rate": 2e-2},
-}  # fmt: skip
+}
 
 
 @pytest.mark.slow
@@ -491,9 +494,13 @@ async def test_a_whole_model_is_fine_tuned_measured_and_exported(
 ) -> None:
     monkeypatch.setattr(os, "nice", lambda by: by)  # this process is not the evaluator's own
     options = {
-        "model": str(folder), "data": str(text), "context": 32, "batch": 2, "learning_rate": 1e-2,
+        "model": str(folder),
+        "data": str(text),
+        "context": 32,
+        "batch": 2,
+        "learning_rate": 1e-2,
         "optimizer": optimizer,
-    }  # fmt: skip
+    }
     spec = make_spec(run_name, task={"name": "hf", "options": options})
     (tmp_path / "run").mkdir()
     async with bench(run_url, spec, directory=tmp_path / "run", drain_s=60.0) as run:
@@ -611,10 +618,14 @@ async def test_adapters_are_added_to_a_base_in_four_bits(folder, text, tmp_path)
 
 
 PEFT = [
-    {"alpha_pattern": {"q_proj": 3}}, {"rank_pattern": {"layers.0.self_attn.q_proj": 4}}, {"use_rslora": True},
-    {"use_dora": True}, {"init_lora_weights": "gaussian"}, {"modules_to_save": ["lm_head", "norm"]},
+    {"alpha_pattern": {"q_proj": 3}},
+    {"rank_pattern": {"layers.0.self_attn.q_proj": 4}},
+    {"use_rslora": True},
+    {"use_dora": True},
+    {"init_lora_weights": "gaussian"},
+    {"modules_to_save": ["lm_head", "norm"]},
     {"target_modules": ["q_proj", "embed_tokens"]},
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("settings", PEFT, ids=lambda settings: next(iter(settings)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 
@@ -19,13 +19,12 @@ from anabranch.workers.session.controls import Controls
 
 FORWARD_SHARE = 1 / 3  # of a training step's time
 
-T = TypeVar("T")
-
 
 class EvaluatingWorker(Protocol):
     """The part of `JobWorker` that an evaluation needs."""
 
     script: Script
+    is_lockstep: bool
 
     @property
     def has_steps_left(self) -> bool: ...
@@ -92,8 +91,9 @@ class EvaluationCoordinator:
         worker = self._worker
         is_merged = worker.has_steps_left and self._rank_zero.with_client(await_merges)
         client = self._rank_zero.client
+        is_common = worker.finished or worker.is_lockstep  # All workers have the same weights without a meeting.
         with nullcontext() if client is None else client.times.waiting():
-            self._with_divider(lambda divider: divider.prepare(key, is_merged=is_merged, is_final=worker.finished))
+            self._with_divider(lambda divider: divider.prepare(key, is_merged=is_merged, is_final=is_common))
         self._with_divider(lambda _: self._rank_zero.facts.forget_evaluations(worker.to_job_step(step)))
         self.begin(step, ranked=ranked, waits=False)
 
@@ -108,7 +108,7 @@ class EvaluationCoordinator:
 
     def delegate(self, key: str) -> int | None:
         """Return the other worker that makes this evaluation while this one trains on, or None."""
-        if not self._worker.has_steps_left:
+        if not self._worker.has_steps_left or self._worker.is_lockstep:  # In lockstep, nobody could train on.
             return None
         return self._with_divider(lambda divider: divider.delegate(key))
 
@@ -116,7 +116,7 @@ class EvaluationCoordinator:
         """Whether the result of the worker that `delegate` has returned may still come."""
         return bool(self._with_divider(lambda divider: divider.may_deliver(evaluator, waits=waits)))
 
-    def _with_divider(self, function: Callable[[EvaluationDivider], T]) -> T | None:
+    def _with_divider[T](self, function: Callable[[EvaluationDivider], T]) -> T | None:
         def call() -> T | None:
             if self.divider is None:
                 return None
@@ -136,4 +136,4 @@ class EvaluationCoordinator:
 def _finite_or_none(value: Any) -> float | None:
     if value is None:
         return None
-    return finite(float(value))
+    return finite(float(value.detach() if isinstance(value, torch.Tensor) else value))

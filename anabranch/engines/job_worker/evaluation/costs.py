@@ -41,6 +41,7 @@ class DatasetCost:
         return ""
 
     def explain(self) -> None:
+        """Tell the user once why a long evaluation is not divided."""
         if self._is_explained or self.seconds < MIN_EVALUATION_S:
             return
         reason = self.reason_not_to_divide()

@@ -10,6 +10,7 @@ The others then miss that part, compute it themselves, and find the same change.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -18,7 +19,6 @@ from typing import Any, Protocol
 
 import torch
 
-from anabranch._util.system import clocks
 from anabranch.engines import meeting
 from anabranch.engines.facts import JobFacts
 from anabranch.engines.job_worker.evaluation.costs import MAX_RESULT_BYTES, DatasetCost
@@ -26,8 +26,8 @@ from anabranch.engines.job_worker.evaluation.parts import EvaluationParts
 from anabranch.engines.remedies import how_to_set
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.identity.disclosure.predictions import Cipher, can_be_sent, on_device, tensor_bytes
-from anabranch.identity.machine import short_digest
-from anabranch.identity.trials.saved_state import SavedState
+from anabranch.inspection.machine import short_digest
+from anabranch.trials.saved_state import SavedState
 from anabranch.workers.model.fingerprint import is_readable, sample
 from anabranch.workers.model.host_memory import available_bytes
 from anabranch.workers.sampling.held_out import HeldOut
@@ -36,7 +36,6 @@ from anabranch.workers.session.controls import Controls
 PARTS_PER_WORKER = 8
 MAX_NEIGHBORS = 8  # So many workers may share a machine, and copy their weights at the same moment.
 
-_RULES = 2  # is part of the key, because workers of earlier releases publish parts without checking them
 _CHANGES = "it changes {}, which would lack the other workers' batches"
 
 
@@ -123,7 +122,7 @@ class JointEvaluation:
         assert store is not None
         workers = meeting.training_workers(self.controls)
         own = self.controls.client.incarnation
-        began = clocks.monotonic()
+        began = time.monotonic()
         with ExitStack() as stack:
             if not self.is_final:
                 stack.enter_context(store.global_weights())
@@ -143,7 +142,7 @@ class JointEvaluation:
         if parts.own_s:
             cost.seconds = parts.own_s / len(parts.own) * len(data)
         self.was_divided = True
-        self.saved_s += cost.seconds - (clocks.monotonic() - began)
+        self.saved_s += cost.seconds - (time.monotonic() - began)
         cost.explain()
         device = next(parameter.device for parameter in store.parameters)
         return (on_device(result, device) for result in results)
@@ -153,19 +152,19 @@ class JointEvaluation:
         versions = [] if self.is_final else meeting.versions(self.controls)
         weights = (versions, weights_of(self.model))
         count = self.facts.agree(f"{self.key}, parts", PARTS_PER_WORKER * max(1, workers), transient=True)
-        cipher = Cipher((self.key, self.datasets, weights, self.precision, secret, _RULES))
+        cipher = Cipher((self.key, self.datasets, weights, self.precision, secret))
         return EvaluationParts(self.facts, self.key, cipher, batches, count)
 
 
 def _undivided(data: HeldOut, cost: DatasetCost, first: list[Any]) -> Iterator[Any]:
     """Yield the `first` result if there is one, and then the other batches, while measuring their time."""
-    began = clocks.monotonic()
+    began = time.monotonic()
     numbers = range(len(first), len(data))
     while first:
         yield first.pop()
     for number, batch in zip(numbers, data.load(numbers), strict=True):
         if number > numbers.start:
-            cost.seconds = (clocks.monotonic() - began) * len(data) / (number - numbers.start)
+            cost.seconds = (time.monotonic() - began) * len(data) / (number - numbers.start)
         if number == numbers[-1]:  # A trainer may not ask again after the last result.
             cost.explain()
         yield Unevaluated(batch)
@@ -178,7 +177,7 @@ def _try_first_batch(data: HeldOut, step: BatchEvaluator, cost: DatasetCost) -> 
     if saved.obstacle:
         cost.obstacle = saved.obstacle
         return []
-    began = clocks.monotonic()
+    began = time.monotonic()
     try:
         result = step(0, batch)
     except CannotDivide as refusal:
@@ -187,7 +186,7 @@ def _try_first_batch(data: HeldOut, step: BatchEvaluator, cost: DatasetCost) -> 
         return []
     cost.result_bytes = tensor_bytes(result) * len(data)
     can_send = cost.result_bytes > MAX_RESULT_BYTES or can_be_sent(result)  # This also waits for the device.
-    cost.seconds = (clocks.monotonic() - began) * len(data)
+    cost.seconds = (time.monotonic() - began) * len(data)
     if not can_send:
         cost.obstacle = "its results are not only tensors and numbers"
     elif changed := saved.change():

@@ -14,11 +14,10 @@ from anabranch.engines.facts import JobFacts
 from anabranch.engines.job_worker.evaluation.costs import DatasetCost, is_long
 from anabranch.engines.job_worker.evaluation.dataset import BatchEvaluator, JointEvaluation, weights_of
 from anabranch.hook.brief import brief_run
-from anabranch.identity.trials.dataset_reads import is_stateful
+from anabranch.trials.dataset_reads import is_stateful
 from anabranch.workers.sampling.held_out import HeldOut, has_numbered_batches
 from anabranch.workers.session.controls import Controls
 
-SCHEMA = 9  # the first message schema with transient facts
 # Before an evaluation's length is known, workers wait for each other this long, and for the time of one step.
 FIRST_PATIENCE_S = 2.0
 MAX_AWAITED_STEP_S = 10.0
@@ -65,7 +64,7 @@ class EvaluationDivider:
     @property
     def _is_enabled(self) -> bool:
         incarnation = self._controls.client.current
-        if incarnation is None or incarnation.record.schema < SCHEMA or self._controls.stopped():
+        if incarnation is None or self._controls.stopped():
             return False
         has_partners = self._is_brief or len(meeting.training_workers(self._controls)) > 1
         return incarnation.settings.job.divide_evaluation and has_partners
@@ -135,6 +134,7 @@ class EvaluationDivider:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
+        """Enclose the trainer's evaluation, and measure its time or the time that dividing it has saved."""
         began = time.monotonic()
         joint = self._joint
         self._is_evaluating = True

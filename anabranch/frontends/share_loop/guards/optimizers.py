@@ -45,6 +45,7 @@ class OptimizerGuard:
             self._made = len(self._ours.made)
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
+        """Refuse an optimizer that `share` was not given, if it trains the model or outlasts one step."""
         if torch.compiler.is_compiling() or any(optimizer is ours for ours in self._ours.optimizers):
             return
         if self._ours.is_stepping or len(self._ours.made) > self._made:

@@ -32,6 +32,8 @@ _FROM_THE_STEP = (
 
 
 class ParameterLayout(NamedTuple):
+    """How the parameters are grouped and which of them are trained, both of which a script may change."""
+
     group_sizes: list[int]
     requires_grad: list[bool]  # for each of the model's parameters
 
@@ -84,7 +86,7 @@ class SettingsGuard:
         self._group_copies = [group.copy() for group in self._groups()]
         differences = {}
         for index, (old, group) in enumerate(zip(before, self._group_copies, strict=False)):
-            if not any(map(is_not, old.values(), group.values())):
+            if not any(map(is_not, old.values(), group.values(), strict=False)):
                 continue
             for name, value in group.items():
                 if _is_setting(value) and value is not old.get(name) and value != old.get(name):
@@ -118,6 +120,7 @@ class SettingsGuard:
     # --- a step -------------------------------------------------------------------------------------------
 
     def begin(self, step: LoopStep) -> None:
+        """Note the optimizers' settings before a step, so that the script's changes in it show."""
         groups = self._groups()
         self._renewed = list(self._watched)
         self._assigned_before = self._assigned

@@ -79,7 +79,7 @@ class WeightsGuard:
         """Return each tensor's relative change, or 0 if most values are the same. It is empty if all of them are."""
         samples = self._views()
         if all(values.is_cpu for values in (*samples, *self._samples)) and all(
-            map(torch.equal, self._samples, samples)
+            map(torch.equal, self._samples, samples, strict=False)
         ):
             return []
         before = on_host(self._samples)

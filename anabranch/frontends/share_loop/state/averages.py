@@ -35,6 +35,8 @@ MIN_CORRECTION = 0.02  # of the way to the model. Smaller ones are collected, si
 
 @dataclass
 class _MovingAverageRate:
+    """The measured rate at which one average follows the weights, and how many updates it lacks."""
+
     rate: float = 0.0  # 0 unless the last two measurements agree
     measured: float = 0.0  # in the last step that was measured
     earlier_rate: float = 0.0
@@ -63,6 +65,7 @@ class WeightAverages:
         self._expected_step = 0
 
     def begin(self, step: LoopStep) -> None:
+        """Make up for any skipped steps, and sample the averages if a measurement of their rates is due."""
         if step.is_rehearsal:
             return
         skipped = step.number - self._expected_step
@@ -108,6 +111,7 @@ class WeightAverages:
                 self._worker.facts.append(EXPONENTIAL, self._hidden(path), within_s=1.0)
 
     def _catch_up(self, skipped: int) -> None:
+        """Move each exponential average as far towards the weights as its missed updates would have."""
         due = {}
         for path, average in self._averages.items():
             average.lacking = max(-self._most_skipped, average.lacking + skipped)

@@ -80,6 +80,7 @@ class WeightCopies:
         self.weights: Tensors = {}  # the model's, as of the last search
 
     def holders(self, found: Found) -> dict[Path, TensorContainer]:
+        """Return the modules, lists and dictionaries among the loop's variables that have unsynchronized tensors."""
         model = self._setup.model
         reshard(model)
         parameters = _parameters(model)
@@ -111,6 +112,7 @@ class WeightCopies:
         return holders
 
     def _modules(self, found: Found, parameters: Tensors, buffers: Tensors) -> dict[Path, TensorContainer]:
+        """Return the outermost modules, each with its tensors paired to the model's if it is a copy."""
         holders = dict[Path, TensorContainer]()
         covered = set[int]()
         ours = set(map(id, self.weights.values()))
@@ -132,6 +134,7 @@ class WeightCopies:
         return holders
 
     def _container(self, value: Any, orders: list[Tensors]) -> TensorContainer | None:
+        """Return a list or dictionary of tensors as a holder if they match the model's, and otherwise None."""
         items = dict.values(value) if isinstance(value, dict) else value
         if not 0 < len(items) <= 8 * len(self.weights) or not all(isinstance(item, torch.Tensor) for item in items):
             return None
@@ -160,6 +163,7 @@ class WeightCopies:
         return on_host([sample(self.weights[name] if of_model else holder.tensors[own[name]]) for name in names])
 
     def pairs(self, holder: TensorContainer) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return each tensor of a copy together with the model's tensor that it copies."""
         return [(holder.tensors[name], self.weights[original]) for name, original in holder.originals.items()]
 
     # --- transfer -----------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ import torch
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.refusal import refuse
 from anabranch.frontends.share_loop.guards.script_line import script_line
+from anabranch.frontends.share_loop.state import stored
 from anabranch.hook.options import note_about_files
 from anabranch.identity.disclosure.references import References
 from anabranch.workers.common.notes import is_rank_0, show
@@ -60,6 +61,7 @@ class SavedFiles:
             replace(stack, torch, "save", self._saving(torch.save))
 
     def _saving(self, original: Callable[..., None]) -> Callable[..., None]:
+        """Wrap `torch.save` so that it notes each file, and keeps a late worker from replacing the job's."""
         process = os.getpid()  # A loader's processes may save too.
 
         @wraps(original)
@@ -79,7 +81,7 @@ class SavedFiles:
             if not self.is_late and (name in self._saved or len(self._saved) < MAX_FILES):
                 self._saved[name] = step, folder
                 self._lacking.pop(name, None)
-                self._worker.propose(f"file {self._references.of(_digest(path))[1:]}", step)
+                self._worker.propose(stored.file_key(_digest(path), self._references), step)
             return None
 
         return save
@@ -104,21 +106,18 @@ class SavedFiles:
         """Return the step at which a worker of this job has saved the file's content, or -1."""
         if not path.is_file():
             return -1
-        digest = _digest(path)
-        for name in (self._references.of(digest)[1:], digest):  # Release 0.8 used no key.
-            step = self._worker.facts.known(f"file {name}")
-            if step is not None:
-                return int(step)
-        return -1
+        return stored.step_of_file(self._worker.facts, _digest(path), self._references)
 
     def take(self) -> list[tuple[str, int, str]]:
+        """Return and forget the files saved since the last record, each as its name, step and folder."""
         saved = self._saved
         self._saved = {}
         return [(name, *rest) for name, rest in saved.items()]
 
-    def missed(self, files: Iterable[list[Any]]) -> None:
-        for name, step, *folder in files:
-            self._lacking[name if folder else self._references.of(name)] = step, "".join(folder)
+    def missed(self, files: Iterable[tuple[str, int, str]]) -> None:
+        """Note the files of a record that this worker applies, and from then on check what `torch.load` reads."""
+        for name, step, folder in files:
+            self._lacking[name] = step, folder
         if self._lacking and is_rank_0() and not self._guards_loads:
             self._guards_loads = True
             torch.load = self._loading(torch.load)  # This is never undone, because scripts load after their loop.
@@ -151,6 +150,7 @@ class SavedFiles:
         return (folder == theirs or not is_elsewhere) and self._step_of(path) < step
 
     def announce(self) -> None:
+        """Tell the user which files other workers have saved in this one's absence."""
         if self._lacking:
             names = [name for name in map(self._references.shown, self._lacking) if name][-4:]
             if not names:

@@ -18,6 +18,7 @@ from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.refusal import refuse
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.frontends.share_loop.samples import overwrite
+from anabranch.frontends.share_loop.state import stored
 from anabranch.frontends.share_loop.state.inventory import TensorInventory, VariableEntry
 from anabranch.frontends.share_loop.state.variables import LoopVariables, Path, path_text
 from anabranch.identity.disclosure.references import References
@@ -64,6 +65,7 @@ class Handover:
         self._inventory = inventory
         self._variables = variables
         self._steps = steps
+        self._references = references
         self._hidden = references.hidden_path
         self._revealed = references.revealed_path
         self._entries = inventory.entries
@@ -109,6 +111,7 @@ class Handover:
                 show(f"this worker has received `{path_text(path)}` from another worker")
 
     def _fetch(self) -> tuple[list[ReceivedTensors], bool]:
+        """Return the offered holders that this worker needs, and whether it still lacks any."""
         facts = self._worker.facts
         received = list[ReceivedTensors]()
         for number, (listed, step, missed, reference) in reversed(list(enumerate(facts.series(OFFER)))):
@@ -181,8 +184,8 @@ class Handover:
                 facts.propose(f"donor {number}", self._name)
 
     def _can_answer(self, entry: VariableEntry, step: int, needed: int, missed: int) -> bool:
-        stored = sum(time.monotonic() - at < ANSWER_TTL_S for at in self._answered_at)
-        return self._as_of(entry, step) >= needed and entry.missed < max(1, missed) and stored < MAX_ANSWERS
+        answers = sum(time.monotonic() - at < ANSWER_TTL_S for at in self._answered_at)
+        return self._as_of(entry, step) >= needed and entry.missed < max(1, missed) and answers < MAX_ANSWERS
 
     def _announce(self) -> None:
         for path in {path for path, entry in self._entries.items() if entry.is_moving} - self._announced:
@@ -198,6 +201,7 @@ class Handover:
         return -1
 
     def leave(self, step: int) -> None:
+        """Offer all holders to the other workers and to later ones, before this worker leaves the job."""
         if self._entries and is_rank_0() and self._worker.has_trained:
             self._announce()
             paths = sorted(self._entries, key=lambda path: self._entries[path].is_moving)
@@ -245,7 +249,7 @@ class Handover:
         ]
 
         self.receive()
-        self._load_older_averages()
+        self._load_averages_from_weights()
 
         def choose() -> list[ReceivedTensors]:
             paths = [path for path, entry in self._entries.items() if entry.is_moving or not moving]
@@ -262,17 +266,12 @@ class Handover:
             if path in self._entries:
                 overwrite((weights, own) for own, weights in inventory.copies.pairs(inventory.holders()[path]))
 
-    def _load_older_averages(self) -> None:
-        """Release 0.7 stored each `ema` as a set of the model's weights, so it has to pass through the model."""
+    def _load_averages_from_weights(self) -> None:
+        """Fill each `ema` that the job has as a set of the model's weights, which must pass through the model."""
         worker = self._worker
         inventory = self._inventory
-
-        def stored() -> list[tuple[Path, Any]]:
-            paths = [path for path in self._entries if path[0] == "ema"]
-            keys = [(path, f"{name} {path[1]}") for path in paths for name in ("average", "average of epochs")]
-            return list({path: fact for path, key in keys if (fact := worker.facts.known(key))}.items())
-
-        for path, (reference, counters) in worker.on_rank_0(stored):
+        averages = worker.on_rank_0(lambda: stored.averages_as_weights(worker.facts, self._entries))
+        for path, (reference, counters) in averages.items():
             holder = inventory.holders()[path]
             worker.result.load_published(reference)
             overwrite(inventory.copies.pairs(holder))
@@ -292,10 +291,7 @@ class Handover:
         entry = self._entries[path]
         if entry.is_final:
             return None
-        # Release 0.8 has hidden no part of the path.
-        key = _final_key(path)
-        if facts.known(key) is None:
-            key = _final_key(self._hidden(path))
+        key = stored.final_key(facts, path, self._references)
         if entry.lacks is not None and not entry.is_moving:
             wait_s = KEPT_WEIGHTS_WAIT_S
         else:
@@ -315,6 +311,7 @@ class Handover:
         return facts.attachments.download(found[0])
 
     def _check_complete(self, path: Path, entry: VariableEntry) -> None:
+        """Stop or warn if this worker's holder lacks changes, now that no other worker will provide it."""
         name = path_text(path)
         holder = self._inventory.holders().get(path)
         if not self._worker.has_trained and (entry.lacks is not None or not self._worker.facts.are_shared):
@@ -331,8 +328,3 @@ class Handover:
             )
         elif entry.missed > MAX_MISSED_SHARE * self._steps or (entry.lacks is not None and not entry.is_moving):
             log.warning("`%s` lacks the updates of steps that other workers trained and did not hand over", name)
-
-
-def _final_key(path: Iterable[Any]) -> str:
-    """The host keeps the blobs of the facts whose keys begin like this."""
-    return f"average or copy {path_text(tuple(path))[-100:]}"

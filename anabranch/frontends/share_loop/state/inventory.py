@@ -94,6 +94,7 @@ class TensorInventory:
                 self._outdated.add(path)
 
     def set_moving(self, path: Path) -> VariableEntry:
+        """Mark a holder as one that ordinary steps change, like a moving average, and return its entry."""
         if path in self._outdated and (holder := self.holders().get(path)):
             self._outdated.remove(path)
             overwrite(self.copies.pairs(holder))
@@ -155,6 +156,7 @@ class TensorInventory:
         return holders
 
     def _is_trained(self, path: Path, holder: TensorContainer, *, after_steps: bool) -> bool:
+        """Whether a holder's own parameters have changed. The script is refused if ordinary steps have done that."""
         identity, before = self._parameters[path]
         now = _sample_of(holder, parameters=True)
         if before.shape != now.shape or distance(before, now) <= ROUNDING:

@@ -1,7 +1,6 @@
 """The records that a worker leaves after each epoch and marked step, and that others apply instead of passing there.
 
-A record is a list of the scheduler calls, the `state` dictionary, and a compressed description of all other effects.
-Records of earlier releases have only the first two.
+`stored.py` has their form.
 """
 
 from __future__ import annotations
@@ -19,19 +18,19 @@ from anabranch.frontends.share_loop.state.copies import TensorContainer
 from anabranch.frontends.share_loop.state.files import SavedFiles
 from anabranch.frontends.share_loop.state.handover import Handover
 from anabranch.frontends.share_loop.state.inventory import TensorInventory
+from anabranch.frontends.share_loop.state.stored import StepRecord, migrate
 from anabranch.frontends.share_loop.state.values import ValueTracker, describe_all, device_of
 from anabranch.frontends.share_loop.state.variables import Found, LoopVariables, Path, path_text
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.identity.disclosure.references import References, is_reference
 from anabranch.identity.disclosure.values import described_state, restore_state
-from anabranch.queue.protocol.messages import FACT_LIMIT, pack, unpack
+from anabranch.queue.protocol.messages import FACT_LIMIT, pack
 from anabranch.workers.common.notes import show
 
 log = logging.getLogger("anabranch.worker")
 
 RESUMED = "resumed state"
 RESUMED_WAIT_S = 30.0  # to wait for it, while the first worker has yet to begin its loop
-MAX_BYTES = 2**24  # of a decompressed description
 MAX_NAMED_VARIABLES = 8  # variables in a message
 _SETTINGS = ("optimizer", "scheduler", "ema")  # A site with its own data describes only these.
 
@@ -94,12 +93,19 @@ class StepRecords:
             declared = plain_state(self._setup, self._inventory.copies.holders(found))
             worker.propose(RESUMED, self._packed_record([], effects, declared))
         elif start < worker.start:
-            record = worker.on_rank_0(lambda: worker.facts.awaited(RESUMED, RESUMED_WAIT_S))
-            if record is not None and "built" not in _effects(record):
+            record = self._read(worker.on_rank_0(lambda: worker.facts.awaited(RESUMED, RESUMED_WAIT_S)))
+            if record is not None and not record.built:
                 start = worker.start
                 self._schedules.restart_at(start)
                 self._apply(record, start)
         return start
+
+    def _read(self, stored: list[Any] | None) -> StepRecord | None:
+        return None if stored is None else migrate(stored, self._references)
+
+    def _record_of(self, point: str) -> StepRecord | None:
+        """Return the record that the first worker to pass a point has left, if there is one."""
+        return self._read(self._worker.known(f"passed {point}"))
 
     # --- a worker that passes a point ---------------------------------------------------------------------
 
@@ -125,6 +131,7 @@ class StepRecords:
         return self._worker.on_rank_0(lambda: self._values.has_counted(self._variables.find(), first, number))
 
     def record(self, point: str, step: int, calls: list[Any]) -> None:
+        """Record what the script has changed since the last point. `calls` are those of its schedulers."""
         if step < self._setup.steps:
             self._schedules.catch_up(step)
         found = self._variables.find()
@@ -154,7 +161,9 @@ class StepRecords:
         self.handover.recorded = step
         self._passes = 0
         if point in self._late:  # The first worker's results replace those from this worker's later weights.
-            self._apply([[], *self._worker.known(f"passed {point}")[1:]], step)
+            first = self._record_of(point)
+            assert first is not None
+            self._apply(first._replace(calls=[]), step)
             self._late.remove(point)
             self.files.is_late = bool(self._late)
             self.handover.install_pending()
@@ -187,35 +196,35 @@ class StepRecords:
 
     def can_skip(self, point: str) -> bool | None:
         """Returns False if the record lacks something, and None if no worker has left one."""
-        record = self._worker.known(f"passed {point}")
+        record = self._record_of(point)
         if record is None:
             return None
         return not self._lacking(record)
 
-    def _lacking(self, record: list[Any]) -> str:
+    def _lacking(self, record: StepRecord) -> str:
         """Name what this worker can get only from its own script: an object, or a text that is no literal."""
-        effects = _effects(record)
         references = self._references
 
         def find() -> str:
-            paths = [change[0] for change in effects.get("values", []) if references.revealed_change(change) is None]
-            paths += [
-                path for path, _ in effects.get("kept", []) if any(map(is_reference, references.revealed_path(path)))
-            ]
+            paths = [change[0] for change in record.values if references.revealed_change(change) is None]
+            paths += [path for path, _ in record.kept if any(map(is_reference, references.revealed_path(path)))]
             return next((_variable(path) for path in map(tuple, paths) if self._is_lasting(path)), "")
 
-        return str(effects.get("built") or self._worker.on_rank_0(find))
+        return record.built or self._worker.on_rank_0(find)
 
     def pass_late(self, point: str) -> None:
+        """Note that the script itself must run at a point that the job has passed, and tell the user why."""
         if point not in self._late:
-            reason = self._lacking(self._worker.known(f"passed {point}")) or "an object"
+            record = self._record_of(point)
+            assert record is not None
+            reason = self._lacking(record) or "an object"
             show(f"this worker passes through {point} after the others, because only its script can set {reason}")
         self._late.add(point)
         self.files.is_late = True
 
     def apply(self, point: str, step: int, stop: int) -> None:
         """The point's scheduler calls come after `step` steps, and its end after `stop`."""
-        record = self._worker.known(f"passed {point}")
+        record = self._record_of(point)
         if record is not None:
             name = self._lacking(record)
             if name and name not in self._warned:  # No worker passes such a step late.
@@ -224,25 +233,27 @@ class StepRecords:
             self._schedules.catch_up(step)
             self._apply(record, stop)
 
-    def _apply(self, record: list[Any], step: int) -> None:
-        effects = _effects(record)
-        self._schedules.repeat_calls(record[0])
+    def _apply(self, record: StepRecord, step: int) -> None:
+        """Repeat a record's effects on the schedulers, the variables and `state`, and note what must be fetched."""
+        self._schedules.repeat_calls(record.calls)
         if step < self._setup.steps:
             self._schedules.catch_up(step)
         self._has_applied = True
         found = self._variables.find()
-        changes = list(filter(None, map(self._references.revealed_change, effects.get("values", []))))
+        changes = list(filter(None, map(self._references.revealed_change, record.values)))
         self._taken |= dict.fromkeys(map(_variable, self._values.apply(found, changes)))
-        if record[1]:
+        if record.declared:
             own = plain_state(self._setup, self._inventory.copies.holders(found))
         else:
             own = {}
-        theirs = {key: value for key, value in record[1].items() if ("state", key) not in self._inventory.entries}
+        theirs = {
+            key: value for key, value in record.declared.items() if ("state", key) not in self._inventory.entries
+        }
         restore_state(self._setup.state, own, theirs, device_of(self._setup.model))
-        self._settings.set_trained(effects.get("trained", []))
-        self.handover.missed(effects.get("kept", []), step)
+        self._settings.set_trained(record.trained)
+        self.handover.missed(record.kept, step)
         self.handover.recorded = step
-        self.files.missed(effects.get("files", []))
+        self.files.missed(record.files)
 
     def before_script_continues(self) -> None:
         """Call this before the script continues."""
@@ -265,9 +276,3 @@ class StepRecords:
 
 def _variable(path: Path) -> str:
     return path_text(path).partition(".")[0]
-
-
-def _effects(record: list[Any]) -> dict[str, Any]:
-    if len(record) > 2:
-        return dict(unpack(zlib.decompressobj().decompress(record[2], MAX_BYTES)))
-    return {}

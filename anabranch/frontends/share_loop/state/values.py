@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from anabranch.frontends.share_loop.samples import is_dense, overwrite
 from anabranch.frontends.share_loop.state.variables import Found, LoopVariables, Path, value_at
 from anabranch.identity.disclosure.values import UNSENT, WORD, decoded, encoded
-from anabranch.identity.machine import is_location
-from anabranch.identity.names import is_clock_reading
+from anabranch.inspection.machine import is_location
+from anabranch.inspection.names import is_clock_reading
 
 Change = list[Any]  # a path, "set", "append" or "replace", the encoded value, and what the list was before
 
@@ -41,6 +41,8 @@ class _Other:
 
 @dataclass(frozen=True)
 class _ListSummary:
+    """A list's length, and its encoded content and last item, by which appended items show."""
+
     length: int
     whole: Any
     last: Any
@@ -52,6 +54,7 @@ def _is_small_array(value: Any) -> TypeGuard[torch.Tensor]:
 
 
 def _summary(value: Any) -> Any:
+    """Return what is kept of a value in order to notice its next change."""
     kind = type(value)
     if kind in (list, deque):
         whole = encoded(value if kind is list else list(value))
@@ -92,6 +95,7 @@ class ValueTracker:
         self.note(found)
 
     def note(self, found: Found) -> None:
+        """Take the variables' present values as the base of the next description."""
         self._before = {path: _summary(value) for path, value in found.items()}
         weights = {
             parameter.data_ptr()
@@ -192,6 +196,7 @@ def device_of(model: torch.nn.Module) -> torch.device:
 
 
 def describe_all(found: Found, roots: Container[str]) -> list[Change]:
+    """Describe all values below these roots, whether or not they have changed."""
     plain = ((path, encoded(value)) for path, value in found.items() if path[0] in roots and type(value) is not dict)
     return [[path, "set", value, None] for path, value in plain if value is not UNSENT]
 

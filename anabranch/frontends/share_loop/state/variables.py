@@ -8,7 +8,6 @@ It calls no property.
 from __future__ import annotations
 
 import builtins
-import ctypes
 import os
 import sys
 import sysconfig
@@ -25,10 +24,11 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from anabranch.frontends.share_loop.share_setup import ShareSetup
-from anabranch.identity.captured_values import attributes, slots
 from anabranch.identity.disclosure.references import DictKey, is_reference
 from anabranch.identity.disclosure.values import MAX_ITEMS
-from anabranch.identity.names import SourceNames, names_in, project_names
+from anabranch.inspection.captured_values import named_fields
+from anabranch.inspection.names import SourceNames, names_in, project_names
+from anabranch.workers.common.children import attributes, children
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.model.tensors import unwrapped
 
@@ -109,8 +109,6 @@ class LoopVariables:
             for name, value in _public(inner_frame.f_locals, "__"):
                 search.start(("inner", name), value)
             inner_frame = inner_frame.f_back
-        for owner in frames.values():
-            _drop_copied_locals(owner)
         return search.found
 
     def assign(self, found: Found, path: Path, value: Any) -> bool:
@@ -124,8 +122,6 @@ class LoopVariables:
             if key not in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
                 return False
             frame.f_locals[str(key)] = value
-            if sys.version_info < (3, 13):  # Until then, `f_locals` is a copy.
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
         elif path[:-1] == ("global",) and (path in found or self._is_assigned(str(key))):
             self.frame.f_globals[str(key)] = value
         elif isinstance(parent, dict) or (isinstance(parent, list) and path in found):
@@ -163,15 +159,6 @@ def value_at(found: Found, path: Path) -> Any:
     return getattr_static(parent, str(path[-1]), None)
 
 
-def _drop_copied_locals(frame: FrameType) -> None:
-    """Keep the copy of a function's variables from holding on to the device memory of their old values."""
-    copied = frame.f_locals
-    is_used = frame.f_trace is not None or any(value is copied for value in (frame.f_globals, *copied.values()))
-    if sys.version_info < (3, 13) and not is_used:
-        for name in frame.f_code.co_varnames:
-            copied.pop(name, None)
-
-
 def path_text(path: Path) -> str:
     """Write a path as the script would, such as `trainer.best_loss`."""
     if path[0] in ("local", "generator", "global"):
@@ -180,6 +167,8 @@ def path_text(path: Path) -> str:
 
 
 class _ReachableObjectSearch:
+    """Collects objects by their paths, depth first. An object is entered only under its first path."""
+
     def __init__(self, package: str) -> None:
         self.found: Found = {}
         self.seen: set[int] = set()
@@ -187,6 +176,7 @@ class _ReachableObjectSearch:
         self._objects_left = 0
 
     def start(self, path: Path, value: Any, *, is_declared: bool = False) -> None:
+        """Search below one variable. An object that `is_declared` to `share` is entered whatever its class."""
         self._objects_left = MAX_OBJECTS
         self._visit(path, value, is_declared=is_declared)
 
@@ -215,15 +205,16 @@ class _ReachableObjectSearch:
                 self._visit(child_path, child)
 
     def _children(self, value: Any, *, is_declared: bool) -> Iterable[tuple[Any, Any]]:
+        """Return the parts of a value that may be the loop's state, unlike data and a library's internals."""
         kind = type(value)
         if issubclass(kind, dict):
             if dict.__len__(value) > MAX_KEYS:
                 return ()
-            items = list(dict.items(value))
+            items = list(children(value))
             return [(key, item) for key, item in items if type(key) is str or (type(key) is int and abs(key) < 2**63)]
         if kind in (list, tuple):
             if len(value) <= MAX_ITEMS and not set(map(type, value)) <= ATOMS:
-                return list(enumerate(value))
+                return list(children(value))
             return ()
         if kind in (FunctionType, MethodType, CellType, ModuleType):
             return self._captured(value)
@@ -236,7 +227,7 @@ class _ReachableObjectSearch:
             own = {name: attribute for name, attribute in vars(value).items() if name not in _MODULE_INTERNALS}
             return [*value._modules.items(), *_public(own, "__" if is_open else "_")]
         if is_open or issubclass(kind, _STATEFUL) or hasattr(kind, "state_dict") or callable(value):
-            return _public(attributes(value) | dict(slots(value, kind)), "__" if is_open else "_")
+            return _public(named_fields(value), "__" if is_open else "_")
         return ()
 
     def _captured(self, value: Any) -> Iterable[tuple[Any, Any]]:

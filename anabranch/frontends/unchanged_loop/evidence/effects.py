@@ -56,6 +56,7 @@ class OperationEffects(NamedTuple):
 
 
 def following(evidence: Evidence, *followers: Callable[[OperationEffects], None]) -> OnOperation:
+    """Return an observer that passes each operation's effects to the followers. Their failure forbids repetitions."""
 
     def on_operation(function: Any, args: Sequence[Any], named: dict[str, Any], result: Any) -> None:
         name = getattr(function, "__name__", KERNEL)

@@ -217,6 +217,7 @@ class Examination:
         self._origins.forget({SourceKind.INPUTS, SourceKind.LABELS, SourceKind.INDICES, SourceKind.PAIRING})
 
     def after_backward(self, backward: BackwardPass) -> None:
+        """Mark the gradients as such, so that the trace shows what the script computes from them."""
         if self._gradients.end is not None:
             self._gradients = Period()
         if self._window is None:
@@ -232,6 +233,7 @@ class Examination:
         self._gradients.end = self._batches
 
     def end_batch(self) -> None:
+        """Allow repetitions once the first window has enough batches, and close a window that is complete."""
         self._tracer.has_marked_data = False
         self.modules.end_batch()
         if self._window is None:

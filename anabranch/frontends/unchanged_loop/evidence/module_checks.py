@@ -23,7 +23,7 @@ from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor,
 from anabranch.frontends.unchanged_loop.patches.operations import observed_by, unobserved
 from anabranch.frontends.unchanged_loop.states import Shortcuts
 from anabranch.frontends.unchanged_loop.structures import tensors_in
-from anabranch.workers.common.torch_versions import without_compilation
+from anabranch.workers.common.compilation import without_compilation
 from anabranch.workers.model.devices import accelerators, memory_of
 
 MAX_CHANGES = 3  # A cache may grow in a few calls, but not in so many in a row.
@@ -42,6 +42,7 @@ class HookCheck:
         wrap_hooks(module, self._run, stack)
 
     def _run(self, hook: Callable[..., Any], *args: Any) -> Any:
+        """Run one of the script's hooks, and note whether it reads values out, or writes or keeps tensors."""
         if torch.compiler.is_compiling():
             self._token.has_side_effects = True
             return hook(*args)
@@ -125,6 +126,7 @@ class ModuleChecks:
     def begin(
         self, token: Interceptor, module: torch.nn.Module, inputs: list[torch.Tensor], *, is_in_window: bool
     ) -> CallCheck | None:
+        """Start the checks that are due for a module's call, or return None if there are none."""
         has_hooks = is_in_window and bool(token.hooks) and not token.has_side_effects
         is_due = self._is_due(token)
         if self._evidence.obstacle is not None or not (has_hooks or is_due):

@@ -36,6 +36,7 @@ class Obstacle(Enum):
     UNEVEN_STEPS = "skips or repeats batches so unevenly that a worker's steps do not add up to its share"
     HIDDEN_EVALUATION = "evaluates its model just as it trains it, and has got a training batch's outputs for that"
     OWN_FAILURE = "does something that Anabranch has failed to repeat"
+    DIVERGENCE = "changes its model by values that differ between the workers, such as its training loss"
 
     @property
     def remedy(self) -> str:
@@ -44,7 +45,7 @@ class Obstacle(Enum):
     @property
     def allows_slices(self) -> bool:
         """With slices, each worker makes every call and every step, but still lacks the others' examples."""
-        return self not in (Obstacle.CARRIED_STATE, Obstacle.STATE_PER_EXAMPLE, Obstacle.OTHER_COURSE)
+        return self not in _AGAINST_SLICES
 
     @property
     def number(self) -> int:
@@ -54,6 +55,8 @@ class Obstacle(Enum):
     def numbered(cls, number: int) -> Obstacle:
         return dict(enumerate(cls)).get(number, cls.UNKNOWN)
 
+
+_AGAINST_SLICES = (Obstacle.CARRIED_STATE, Obstacle.STATE_PER_EXAMPLE, Obstacle.OTHER_COURSE, Obstacle.DIVERGENCE)
 
 #: Each completes "To divide it, …".
 _REMEDIES = {
@@ -75,6 +78,7 @@ _REMEDIES = {
     ),
     Obstacle.HIDDEN_EVALUATION: "evaluate under `torch.no_grad()`",
     Obstacle.OWN_FAILURE: "keep batches and outputs to plain tensors in tuples, lists or dicts",
+    Obstacle.DIVERGENCE: "base such decisions on a validation, on the step's number or on the gradients",
 }
 
 

@@ -47,6 +47,8 @@ class Period:
 
 
 class TensorSource(NamedTuple):
+    """One thing that a tensor was computed from: a kind of value, and the batch or step to which it belongs."""
+
     kind: SourceKind
     period: Period
 
@@ -88,6 +90,7 @@ class Origins:
         return tensor.numel() <= MAX_SUMMARY and (tensor.numel() != self._batch_size or tensor.numel() == 1)
 
     def of(self, tensor: torch.Tensor) -> Sources:
+        """Return what a tensor was computed from. Tensors that share their memory have the same sources."""
         sources: Sources = self._sources.get(memory_of(tensor), NO_SOURCES)  # type: ignore[no-untyped-call]
         if sources and not self._can_have(tensor, sources):
             return NO_SOURCES

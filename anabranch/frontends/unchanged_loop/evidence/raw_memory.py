@@ -80,6 +80,7 @@ class RawMemory:
             self._checksums[memory] = _checksum(memory)
 
     def settle(self, tensor: torch.Tensor) -> None:
+        """Update the sources of a tensor whose memory may have been written outside torch."""
         memory = memory_of(tensor)
         if memory in self._checksums:
             self._settle_exposed(memory)

@@ -48,12 +48,14 @@ class StateReads:
                 self._holders.setdefault(memory_of(tensor), set()).add(attribute)  # type: ignore[no-untyped-call]
 
     def watch_plain_values(self, stack: ExitStack) -> None:
+        """Watch the attributes that hold no tensors too, until `stack` closes."""
         for attribute in self._plain:
             key = (type(attribute.owner), attribute.path[-1])
             if key not in self._watches and not isinstance(attribute.value, torch.Tensor):
                 self._watches[key] = AttributeWatch(*key, stack)
 
     def follow(self, operation: OperationEffects) -> None:
+        """Note how one operation uses the tensors of the watched attributes."""
         self._has_operations = True
         for tensor in operation.inputs:
             holders = self._holders.get(memory_of(tensor))
@@ -68,6 +70,7 @@ class StateReads:
                 self._holders[memory_of(operation.outputs[0])] = holders
 
     def roles(self, outputs: list[torch.Tensor]) -> dict[ModuleAttribute, AttributeRole]:
+        """Conclude, at the call's end, which role each watched attribute has had in it."""
         self._note_reader(outputs, None)
         for attribute in self._plain:  # A value that moves on to another attribute may be read there.
             self._note_reader(attribute.tensors, attribute)

@@ -158,6 +158,7 @@ class Tracer:
                 self._nodes[tensor.grad_fn._sequence_nr()] = self._origins.of(tensor)
 
     def follow(self, operation: OperationEffects) -> None:
+        """Pass the sources of an operation's inputs on to its results, and check what it writes and exports."""
         name = operation.name
         inputs = operation.inputs
         made = operation.made
@@ -238,6 +239,7 @@ class Tracer:
             self._evidence.refuse(Obstacle.STATE_PER_EXAMPLE)
 
     def _on_write(self, operation: OperationEffects) -> None:
+        """Update the sources of the tensors that an operation writes, and check a write to the weights."""
         values = operation.values
         overwrites = operation.overwrites
         of_values = NO_SOURCES.union(*map(self._origins.of, values))

@@ -51,6 +51,7 @@ class DecayEnd:
         self._rate = rate
 
     def _note_fall(self) -> None:
+        """Extrapolate the rate's fall as a line and as a cosine, and trust the one whose end has stayed in place."""
         if self._steps is None:
             self._steps = 0
             return

@@ -37,6 +37,7 @@ class LengthEstimate:
         self._bars: dict[int, Countdown] = {}
 
     def observe(self, position: int, rates: list[Any]) -> None:
+        """Update the estimate after a step, from the learning rates, the schedulers and the progress bars."""
         if position <= self._position:
             return
         self._position = position

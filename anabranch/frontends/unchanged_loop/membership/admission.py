@@ -7,11 +7,13 @@ from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
 
 import torch
+from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.data import DataLoader
 
 from anabranch.engines.departure import UNFINISHED
 from anabranch.engines.facts import JobFacts
-from anabranch.engines.optimizer.response import PLAIN_SCHEMA, OptimizerResponse, response_of, summarize
+from anabranch.engines.method import Method, choose_method
+from anabranch.engines.optimizer.response import OptimizerResponse, response_of, summarize
 from anabranch.engines.selection import JobChoice, choice_of, join_job
 from anabranch.engines.verification import check_joined
 from anabranch.errors import UsageError
@@ -20,9 +22,10 @@ from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, limits_for
 from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
-from anabranch.hook.options import note_unfinished, with_launch_options
+from anabranch.hook.brief import brief_run
+from anabranch.hook.options import launched, note_unfinished, with_launch_options
 from anabranch.identity.script import Script
-from anabranch.queue.protocol.messages import Capacity, JobRecipe, ScriptPace
+from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus, ScriptPace
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.selection import declared_names
 from anabranch.workers.session.controls import Controls
@@ -44,15 +47,25 @@ class Admitted(NamedTuple):
     seed: int  # the same on all workers
     choice: JobChoice
     examples: int  # of its dataset
+    lockstep: JobRecipe | None = None  # the job's recipe, if that begins in lockstep
+    local_because: str = ""  # why this worker needs local steps nevertheless
 
 
 def admit(
-    trained: Trained, source: LoaderPass | None, batch: int, loss: str, pace: ScriptPace, *, follows_lead: bool
+    trained: Trained,
+    source: LoaderPass | None,
+    batch: int,
+    loss: str,
+    pace: ScriptPace,
+    *,
+    follows_loader: bool,
+    follows_lead: bool,
 ) -> Admitted:
     """Join the script's job.
 
-    `source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced. A worker
-    `follows_lead` if its script has loaded other weights than the lead worker's, with which the job must begin.
+    `source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced. The script
+    `follows_loader` if it takes one batch at a time from that. A worker `follows_lead` if its script has loaded other
+    weights than the lead worker's, with which the job must begin.
 
     Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late.
     """
@@ -71,7 +84,7 @@ def admit(
     with writing_weights([*trained.model.parameters(), *trained.model.buffers()]):
         session = join_job(None, trained.model, trained.optimizers, script, **options)
         try:
-            return _enter(session, trained, script, source, pace)
+            return _enter(session, trained, script, source, pace, pace.accumulation if follows_loader else 1)
         except BaseException as error:
             session.__exit__(type(error), error, None)
             raise
@@ -119,8 +132,28 @@ def _frozen_for_now(trained: Trained) -> list[Any]:
     return frozen
 
 
+def _obstacles(controls: Controls, trained: Trained, accumulation: int) -> dict[str, bool]:
+    """List the reasons against lockstep that show in the first step. Each completes "the script …"."""
+    assert controls.store is not None
+    options = launched()
+    synchronized = set(map(id, controls.store.parameters))
+    optimized = (one for optimizer in trained.optimizers for one in parameters_of(optimizer))
+    layers = (module for module in trained.model.modules() if isinstance(module, _NormBase))
+    return {
+        "is an unchanged loop whose steps do not accumulate several batches of a loader": accumulation == 1,
+        "is an unchanged loop with BatchNorm": any(layer.track_running_stats for layer in layers),
+        "trains a tensor outside its model": any(p.requires_grad and id(p) not in synchronized for p in optimized),
+        "must compute all of its batches": options is not None and bool(options.obstacle),
+    }
+
+
 def _enter(
-    session: Participation, trained: Trained, script: Script, source: LoaderPass | None, pace: ScriptPace
+    session: Participation,
+    trained: Trained,
+    script: Script,
+    source: LoaderPass | None,
+    pace: ScriptPace,
+    accumulation: int,
 ) -> Admitted:
     batch = script.loader.batch_size
     controls = session._on_rank_0(lambda controls: controls)
@@ -137,25 +170,69 @@ def _enter(
     )
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
     is_averaged = settings.measures_rates and all(responses)
-    summary = summarize(responses, incarnation.record.schema) if settings.measures_rates else ""
-    plain = settings.measures_rates and incarnation.record.schema >= PLAIN_SCHEMA
+    summary = summarize(responses) if settings.measures_rates else ""
+    method = choose_method(controls, _obstacles(controls, trained, accumulation))
+    brief_run.note(grain=batch)
     own = JobRecipe(
-        steps=0, batch=batch, seed=script.seed, averaged=is_averaged, sliced=True, response=summary, plain=plain
+        steps=0,
+        batch=batch,
+        seed=script.seed,
+        averaged=is_averaged,
+        sliced=True,
+        response=summary,
+        plain=settings.measures_rates,
+        accumulation=accumulation,
+        **method._asdict(),
     )
     link = RunLink(controls)
-    if not link.can_take_turns:
-        pace = ScriptPace(position=pace.position)
-    if link.reports_length:
-        pace = pace.model_copy(update={"expected_batches": max(1, pace.position)})
-    capacity = Capacity(least=limits.least, most=batch, grain=limits.grain, pace=pace)
     examples = max(1, len(script.loader.dataset))
-    link.enter(own, capacity, examples)
-    status = controls.client.job
+    status = _enter_job(session, link, own, limits, pace, examples)
+    lockstep = status.recipe if status.recipe.lockstep else None
+    if lockstep is None:
+        _warn_of_uncorrected_steps(trained, responses if settings.measures_rates else [])
+    facts = JobFacts(controls)
+    choice = choice_of(session)
+    check_joined(session, script, choice, facts, own, status, {})
+    return Admitted(
+        session,
+        controls,
+        link,
+        facts,
+        limits,
+        responses if status.recipe.averaged else None,
+        settings.job.scale_clipping,
+        status.recipe.seed,
+        choice,
+        examples,
+        lockstep,
+        _reason_against(method, own, status.recipe),
+    )
+
+
+def _enter_job(
+    session: Participation, link: RunLink, own: JobRecipe, limits: SliceLimits, pace: ScriptPace, examples: int
+) -> JobStatus:
+    """Declare or join the job, and return its status. Raises like `admit` if this script cannot train in it."""
+    pace = pace.model_copy(update={"expected_batches": max(1, pace.position)})
+    link.enter(own, Capacity(least=limits.least, most=own.batch, grain=limits.grain, pace=pace), examples)
+    status = link.job
     if status is None or session.stopped or status.stage != "training":
         _give_up(session.stopped)
-    if status.recipe.batch != batch:
-        raise UsageError(f"the batch is {batch:,} here and {status.recipe.batch:,} in the job: they must be equal")
-    if settings.measures_rates and not all(responses):
+    if status.recipe.batch != own.batch:
+        raise UsageError(
+            f"the batch is {own.batch:,} here and {status.recipe.batch:,} in the job: they must be equal"
+        )
+    return status
+
+
+def _reason_against(method: Method, own: JobRecipe, job: JobRecipe) -> str:
+    if not method.lockstep:
+        return method.method_reason
+    return "" if own.accumulation == job.accumulation else "the workers differ in their accumulation"
+
+
+def _warn_of_uncorrected_steps(trained: Trained, responses: list[OptimizerResponse | None]) -> None:
+    if not all(responses):
         uncorrected = trained.optimizers[responses.index(None)]
         show(
             f"the steps of {type(uncorrected).__name__} cannot be scaled, so the workers can only divide each step's "
@@ -166,14 +243,6 @@ def _enter(
             "the noise of sparse gradients is not measured, so an optimizer such as Adagrad gets no correction for "
             "a share of each step's examples. The workers may learn more slowly per step than one. Compare the loss"
         )
-    facts = JobFacts(controls)
-    choice = choice_of(session)
-    check_joined(session, script, choice, facts, own, status, {})
-    measured = responses if status.recipe.averaged else None
-    scales_clipping = settings.job.scale_clipping
-    return Admitted(
-        session, controls, link, facts, limits, measured, scales_clipping, status.recipe.seed, choice, examples
-    )
 
 
 def _give_up(reason: str | None) -> NoReturn:

@@ -7,6 +7,7 @@ begins to train at once, and waits only before it pauses.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from anabranch.frontends.unchanged_loop.link import RunLink
 
@@ -35,7 +36,9 @@ class Arrivals:
         self._seen.update(status.others, status.spares)
         self._have_trained.update(status.others)
 
-    def wait(self, position: int) -> None:
+    def wait(self, position: int, prepare: Callable[[], None]) -> None:
+        """`prepare` is called before any wait. In lockstep, the newcomers need a snapshot to come so far."""
+
         def have_arrived() -> bool:
             self.note_workers()
             status = self._link.status
@@ -45,6 +48,7 @@ class Arrivals:
             return 1 + len(self._seen) >= self._expected_workers and all(at >= position for at in newcomers)
 
         if not have_arrived():
+            prepare()
             self._link.wait(have_arrived)
 
     def await_rehearsals(self, position: int, batch_s: float) -> None:

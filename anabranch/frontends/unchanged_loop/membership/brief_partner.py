@@ -28,6 +28,7 @@ class BriefPartner:
         self._noted_phase = -1
 
     def after_step(self, position: int, revealed_batches: int, *, can_slice: bool, can_repeat: bool) -> None:
+        """Imagine the slices or turns that the brief run's present phase is to measure."""
         limits = self._limits
         self._phases.count_step()
         phase = self._phases.number

@@ -124,8 +124,7 @@ class Course:
         """The run stops counting a worker that takes too long for its last evaluation."""
         if any(at < self._batches.position for at in self._link.status.others.values()):
             return False
-        peers = self._peers() if self._link.reports_ends else {}
-        return all((at, self._facts.known(_end_fact(number))) == self._end for number, at in peers.items())
+        return all((at, self._facts.known(_end_fact(number))) == self._end for number, at in self._peers().items())
 
     def note_misled_end(self) -> None:
         self._facts.agree(_MISLED_FACT, True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import ExitStack
 
 from anabranch.engines.move_listener import MoveListener
@@ -37,11 +38,13 @@ class WeightsPosition:
     """
 
     def __init__(self, link: RunLink) -> None:
-        self.report = WeightsReport(link.status.position, is_training=False)
+        # In lockstep, the run's model is that of an earlier snapshot, whose position no worker is told.
+        self.report = WeightsReport(0 if link.is_lockstep else link.status.position, is_training=False)
         self._link = link
         self._awaited: deque[LoopStatus] = deque(maxlen=MAX_AWAITED_STATUSES)  # Their versions have not arrived yet.
 
     def update(self, position: int) -> None:
+        """Record how far this worker's weights have come. A spare's count only once it has the announced versions."""
         link = self._link
         if not link.has_weights:
             return
@@ -49,6 +52,8 @@ class WeightsPosition:
         if status.part:
             self._awaited.clear()
             self.report = WeightsReport(max(position, status.position), is_training=True)
+            return
+        if link.is_lockstep:
             return
         if not self._awaited or self._awaited[-1] is not status:
             self._awaited.append(status)
@@ -70,7 +75,8 @@ def check_lost_batches(position: int, trained: int) -> None:
 class HostMove:
     """Moves a running loop to a new host. Update `weights` after each step, and `follow` once the host is lost."""
 
-    def __init__(self, admitted: Admitted, stack: ExitStack) -> None:
+    def __init__(self, admitted: Admitted, leave_lockstep: Callable[[], None], stack: ExitStack) -> None:
+        self._leave_lockstep = leave_lockstep
         self.weights = WeightsPosition(admitted.link)
         self._admitted = admitted
         self._link = admitted.link
@@ -83,7 +89,7 @@ class HostMove:
             AnabranchError: The worker has left the former host, and cannot continue on the new one.
         """
         client = self._admitted.controls.client
-        if self._listener.is_planned:
+        if self._listener.is_planned and not self._link.is_lockstep:
             self._merge_last_work(position)
         facts = self._admitted.facts.to_carry_over(without=_LEFT_BEHIND)
 
@@ -130,13 +136,17 @@ class HostMove:
         trained = self.weights.report.position
         if destination.supplies_model:
             check_lost_batches(position, trained)
+        recipe = job.recipe.model_copy(update={"start": max(position, trained)})
+        if recipe.lockstep:
+            recipe = recipe.model_copy(update={"lockstep": False, "method_reason": "the job's host has moved"})
+        self._leave_lockstep()
         controls.move(ask_moved_host(admitted.choice, admitted.session.name), destination.supplies_model)
         if not destination.supplies_model and link.wait(lambda: link.job is not None):
             check_lost_batches(position, link.status.position)
         if self._listener.must_move:
             raise MemberRefused("the host has moved again")
         if not admitted.session.stopped:
-            link.enter(job.recipe.model_copy(update={"start": max(position, trained)}), capacity, admitted.examples)
+            link.enter(recipe, capacity, admitted.examples)
         if admitted.session.stopped or link.status.stage != "training":
             raise MemberRefused(admitted.session.stopped or "the other workers have finished the job meanwhile")
 

@@ -21,7 +21,7 @@ from anabranch.queue.protocol.messages import Capacity, ScriptPace
 MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.
 REPORT_DELAY_S = 0.5  # It may also lead by the batches of this time, in which it hears of the others.
 MAX_REPORT_BATCHES = 48  # At most so many of those batches count.
-RETRY_S = 20.0  # A spare's speed is measured again after this time, which doubles with each attempt.
+RETRY_S = 20.0  # An idle worker's speed is measured again after this time, which doubles with each attempt.
 
 
 class Pacing:
@@ -51,53 +51,56 @@ class Pacing:
         self._retry_s = RETRY_S
 
     def begin_step(self) -> None:
-        may_mix = self._link.status.turns is not None and self._steps.strides.accumulation > 1
+        takes_turns = self._link.status.turns is not None or self._link.is_lockstep
+        may_mix = takes_turns and self._steps.strides.accumulation > 1
         self.timing.begin(is_compared=self.speed.comparison is None and self._is_slicing, may_mix=may_mix)
 
     @property
     def _is_slicing(self) -> bool:
         status = self._link.status
-        return bool(status.others) and status.turns is None
+        return bool(status.others) and status.turns is None and not self._link.is_lockstep
 
     def discard_step_time(self) -> None:
         self.timing.discard()
 
-    def end_step(self, batches: list[TrackedBatch], step_length: int, *, has_trained: bool) -> None:
-        """`step_length` is the number by which the step has advanced the position."""
+    def end_step(self, batches: list[TrackedBatch], step_length: int, waited_s: float, *, has_trained: bool) -> None:
+        """The step has advanced the position by `step_length`, and has `waited_s` for the others' gradients."""
         self._step_length = step_length or self._step_length
         trained = [batch for batch in batches if batch.is_own]
-        self._note_role(step_length, has_trained=has_trained)
+        is_spare = not (has_trained or self._link.status.part)
+        if is_spare:
+            self._catch_up.missed_batches += step_length
+        self._retry_if_idle(is_idle=is_spare or (self._link.is_lockstep and not trained))
         examples = sum(batch.size for batch in trained) / max(1, sum(batch.whole for batch in trained))
         if self._is_slicing and any(batch.size == batch.whole != self._limits.batch for batch in trained):
             self.timing.discard()  # An epoch's short last batch would distort the comparison of sizes.
-        self.timing.end(max(1, round(examples * self._limits.batch)), len(trained), len(batches))
+        self.timing.end(max(1, round(examples * self._limits.batch)), len(trained), len(batches), waited_s)
 
-    def _note_role(self, step_length: int, *, has_trained: bool) -> None:
+    def _retry_if_idle(self, *, is_idle: bool) -> None:
+        """Forget the speed of a worker that has long been idle. Without a batch, it could never show a better one."""
         now = time.monotonic()
-        if has_trained or self._link.status.part:
+        if not is_idle:
             self._trained_at = now
-            return
-        self._catch_up.missed_batches += step_length
-        if now - self._trained_at > self._retry_s:
+        elif now - self._trained_at > self._retry_s:
             self.speed.forget()
             self._trained_at = now
             self._retry_s *= 2
 
     def report(self, position: int, length: LengthEstimate, *, can_slice: bool, can_repeat: bool) -> None:
+        """Tell the host this worker's position and speed, and in which ways it can share the batches."""
         limits = self._limits
         speed = self.speed
         part = self._link.status.part or limits.least
-        pace = ScriptPace(position=position, missed=self._catch_up.missed_batches, overhead=speed.overhead)
-        if self._link.can_take_turns and can_repeat:
-            pace = pace.model_copy(
-                update={"accumulation": self._steps.strides.accumulation, "repeat_s": speed.repeat_s}
-            )
-        if self._link.reports_times:
-            pace = pace.model_copy(update={"times": self._account.times(position, self._link.schema)})
-        if self._link.reports_length:
-            pace = pace.model_copy(
-                update={"expected_batches": length.expected_batches, "revealed_batches": length.revealed_batches}
-            )
+        pace = ScriptPace(
+            position=position,
+            missed=self._catch_up.missed_batches,
+            overhead=speed.overhead,
+            accumulation=self._steps.strides.accumulation if can_repeat else 0,
+            repeat_s=speed.repeat_s if can_repeat else 0.0,
+            times=self._account.times(position),
+            expected_batches=length.expected_batches,
+            revealed_batches=length.revealed_batches,
+        )
         capacity = Capacity(
             least=limits.least if can_slice else limits.batch,
             most=limits.batch,
@@ -106,10 +109,9 @@ class Pacing:
             alone_per_s=speed.batch_s and limits.batch / speed.batch_s,
             noise=self._steps.strides.noise * limits.batch,
             pace=pace,
+            expected_workers=self._catch_up.expected_workers,
         )
-        if self._link.reports_safeguards:
-            capacity = self._steps.strides.with_safeguards(capacity)
-            capacity = capacity.model_copy(update={"expected_workers": self._catch_up.expected_workers})
+        capacity = self._steps.strides.with_safeguards(capacity)
         self._link.report(self._steps.strides.exchange(self._link.job, capacity))
 
     def await_others(self, position: int, awaits_our_end: Callable[[int], bool], *, rehearses: bool) -> None:

@@ -4,7 +4,7 @@ The worker waits until all others have reached the same position and their work 
 exchange, because its base is as precise as its parameters. Only a model that mixes bfloat16 with other types, or the
 run of an earlier release, trains on rounded weights. Its worker then downloads the rest of their bits.
 
-A worker that trains alone has the script's weights already. It waits for a slow merge only at the job's end.
+A worker that trains alone or in lockstep has the script's weights already. It waits for the host only at the end.
 The job goes on without a drained worker, which therefore leaves before its script sees unmerged weights.
 """
 
@@ -13,8 +13,8 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import NoReturn
+from contextlib import contextmanager
+from typing import NoReturn, Protocol
 
 import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
@@ -25,7 +25,6 @@ from anabranch.engines.meeting import versions
 from anabranch.engines.time_account import TimeAccount
 from anabranch.errors import AnabranchError
 from anabranch.frontends.unchanged_loop.link import RunLink
-from anabranch.workers.common.torch_versions import has_torch
 from anabranch.workers.session.controls import Controls
 
 log = logging.getLogger("anabranch.worker")
@@ -38,12 +37,7 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # b
 def writing_weights(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
     """The script may be in inference mode, or hold a graph whose backward pass would notice the new weights."""
     counted = tuple(tensor for tensor in tensors if not (is_lazy(tensor) or tensor.is_inference()))
-    with torch.inference_mode(False), ExitStack() as stack:
-        if has_torch((2, 7)):
-            stack.enter_context(_unsafe_preserve_version_counter(counted))
-        else:
-            for tensor in counted:
-                stack.enter_context(_unsafe_preserve_version_counter(tensor))
+    with torch.inference_mode(False), _unsafe_preserve_version_counter(counted):
         yield
 
 
@@ -57,6 +51,17 @@ def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
     if not sums:
         return 0
     return hash(tuple(torch.stack([one.to(sums[0].device) for one in sums]).tolist()))
+
+
+class PausingReplica(Protocol):
+    """The part of `LoopLockstep` that a pause needs."""
+
+    @property
+    def is_active(self) -> bool: ...
+    @property
+    def has_state(self) -> bool: ...
+    def begin_pause(self) -> bool: ...
+    def give_snapshot(self) -> None: ...
 
 
 class Pauses:
@@ -78,6 +83,7 @@ class Pauses:
         controls: Controls,
         link: RunLink,
         account: TimeAccount,
+        lockstep: PausingReplica,
         follow_host: Callable[[], bool],
         leave: Callable[[], NoReturn],
         *,
@@ -99,6 +105,7 @@ class Pauses:
         self._controls = controls
         self._link = link
         self._account = account
+        self._lockstep = lockstep
         self._follow_host = follow_host
         self._leave = leave
         self._swaps_weights = swaps_weights
@@ -113,8 +120,15 @@ class Pauses:
     def begin(self, position: int, *, exact: bool, is_last: bool = False) -> None:
         """Merge the workers' work into the model, unless the script has put other weights there, as an average."""
         began = self._link.clock()
+        was_paused = self.is_paused
         self.is_paused = True
         self._account.begin_wait()
+        if self._lockstep.is_active:
+            self._begin_in_lockstep(is_new=not was_paused, is_last=is_last)
+        if self._lockstep.is_active:
+            self._link.set_evaluating(is_evaluating=True)
+            self._account.end_wait(position, self._link.clock() - began, is_training=self._lockstep.has_state)
+            return
         may_keep_own = not is_last and self._has_precise_base
         keeps_own = may_keep_own and self._link.pauses_without_merge
         # A worker that keeps its own weights comes here for each evaluated batch, and writes no tensor.
@@ -143,6 +157,19 @@ class Pauses:
         waited_s = self._link.clock() - began
         self.waited_s += waited_s
         self._account.end_wait(position, waited_s, is_training=self._link.status.part > 0 and not keeps_own)
+
+    @property
+    def is_replica(self) -> bool:
+        """Whether the job is in lockstep, and the model has the script's own weights without any merge."""
+        return self._lockstep.has_state
+
+    def _begin_in_lockstep(self, *, is_new: bool, is_last: bool) -> None:
+        if is_new:
+            with writing_weights(self._store.tensors):
+                self.is_missed = not self._lockstep.begin_pause()
+        if is_last:
+            self._lockstep.give_snapshot()
+            self._follow_host()
 
     def begin_retraced(self, position: int, *, is_missed: bool) -> None:
         """Call this instead of `begin`, or after it, once the model has the earlier weights."""
@@ -173,6 +200,7 @@ class Pauses:
         return not self._swaps_weights or self._controls.weight_checks.script_has_replaced_weights()
 
     def end(self) -> None:
+        """End the present pause, because the script trains again."""
         self._account.end_pause()
         if self.is_merged:
             with writing_weights(self._store.tensors):

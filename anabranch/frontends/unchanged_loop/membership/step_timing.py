@@ -51,9 +51,9 @@ class StepTiming:
             self._read_passes()
             self._pass_clock.begin(is_compared=False)
 
-    def end(self, size: int, trained: int, batches: int) -> None:
-        """The step has `trained` so many of its `batches`, with `size` items of each."""
-        if self._clock.end(size):
+    def end(self, size: int, trained: int, batches: int, waited_s: float = 0.0) -> None:
+        """The step has `trained` so many of its `batches`, with `size` items of each. Its wait does not count."""
+        if self._clock.end(size, waited_s):
             self._step.trained = trained
             self._step.batches = batches
             self._steps.append(self._step)

@@ -64,6 +64,7 @@ class SnapshotExchange:
         self._serving: Future[None] | None = None
 
     def connect(self) -> None:
+        """Serve and fetch snapshots through the session's present connection, and announce this worker's name."""
         member = self._controls.client
         connection = member.connection
         if member is not self._member:

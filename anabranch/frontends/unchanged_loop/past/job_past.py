@@ -59,11 +59,14 @@ class JobPast:
         self._saves = 0  # in the current pause
 
     def is_retracing(self, position: int) -> bool:
+        if self._pauses.is_replica:
+            return False
         if self._history.is_settled(position):
             return True
         return self.retracing.is_active or self.retracing.has_pause_ahead(position)
 
     def after_step(self, position: int) -> None:
+        """Move a retracing model along the job's past, and notice when the script has caught up."""
         self._exchange.connect()
         self._history.note_position(position)
         if self.is_retracing(position):
@@ -132,6 +135,7 @@ class JobPast:
         self._saves += 1
 
     def resume(self) -> None:
+        """End a pause, and record what the script has done in it, or compare that with the job's record."""
         pauses = self._pauses
         if pauses.is_retraced and not pauses.is_missed:
             self._compare_actions()

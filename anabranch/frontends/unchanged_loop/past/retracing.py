@@ -134,6 +134,7 @@ class Retracing:
         self._has_given_up = True
 
     def _fetch_next(self, position: int) -> Snapshot | None:
+        """Download the snapshot of a later pause, or give up retracing and return None."""
         last = position if self._earlier is None else self._earlier.position
         pauses = self._history.passed_pauses(position)
         if self._earlier is not None:

@@ -34,6 +34,7 @@ class SnapshotWeights:
         return 4 * (sum(self._sizes) + sum(tensor.numel() for tensor in self._tensors_of(copies)))
 
     def read(self, copies: list[int]) -> list[memoryview]:
+        """Return the buffers of a snapshot of the model and of these copies."""
         arrays = [self._store.initial(fragment) for fragment in range(len(self._sizes))]
         for tensor in self._tensors_of(copies):
             arrays.append(tensor.detach().cpu().to(torch.float32, copy=True).reshape(-1).numpy())

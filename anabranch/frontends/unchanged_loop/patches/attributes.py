@@ -16,6 +16,8 @@ _MISSING = object()
 
 
 class AttributeUse(Enum):
+    """What a call does with a watched attribute."""
+
     READ = auto()
     ADD = auto()  # by `+=`, to the number that was read
     WRITE = auto()

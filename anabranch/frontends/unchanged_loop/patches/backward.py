@@ -32,6 +32,8 @@ class BackwardPass(NamedTuple):
 
 
 class PassObserver(Protocol):
+    """Is told of the beginning and the end of each backward pass."""
+
     def before_backward(self, backward: BackwardPass) -> float:
         """Return the factor on the loss."""
 
@@ -39,6 +41,8 @@ class PassObserver(Protocol):
 
 
 class BackwardObserver(PassObserver, Protocol):
+    """A `PassObserver` that also handles the script's calls of `torch.autograd.grad`."""
+
     def gradients(self, compute: Callable[[], Any], outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> Any:
         """Return the result of `torch.autograd.grad`, which `compute` calls."""
 
@@ -55,6 +59,7 @@ def script_thread() -> threading.Thread:
 
 
 def watch_backward(observer: BackwardObserver, stack: ExitStack) -> None:
+    """Report backward passes and calls of `torch.autograd.grad` until `stack` closes."""
     watch_passes(observer, stack)
     _watch_gradients(observer, stack)
 

@@ -14,6 +14,7 @@ from anabranch.workers.common.patching import replace
 
 
 def watch_modules(on_module: Callable[..., None], stack: ExitStack) -> None:
+    """Report each module that gets a parameter or a child, until `stack` closes."""
     stack.enter_context(module_hooks.register_module_module_registration_hook(on_module))
     stack.enter_context(module_hooks.register_module_parameter_registration_hook(on_module))
     _report_after(torch.nn.Module, "__setstate__", on_module, stack)  # Copies register nothing.

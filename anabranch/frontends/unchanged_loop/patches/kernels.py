@@ -5,16 +5,31 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from types import ClassMethodDescriptorType
 from typing import Any
 
 import torch
-from torch.autograd.function import _SingleLevelFunction
+from torch.autograd.function import Function, _SingleLevelFunction
 
 from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
 from anabranch.workers.common.patching import replace
 
 #: It gets a function with its positional and its named arguments, calls it, and returns the result.
 RunKernel = Callable[[Any, Any, dict[str, Any]], Any]
+
+
+def bind_functions_late() -> None:
+    """Make `Function.apply` look its implementation up in each call, so that `watch_kernels` can replace that.
+
+    Libraries bind the method when they are imported, as in `rms_norm = RmsNorm.apply`, so this must come first. In
+    newer releases of torch, such a name would lead straight into C++.
+    """
+
+    def apply(kind: Any, /, *args: Any, **named: Any) -> Any:
+        return super(Function, kind).apply(*args, **named)
+
+    if isinstance(vars(Function)["apply"], ClassMethodDescriptorType):
+        Function.apply = classmethod(outside_graphs(apply, recursive=False))
 
 
 def watch_kernels(
@@ -44,7 +59,6 @@ def watch_kernels(
     def call_reporting(script: Any, /, *args: Any, **named: Any) -> Any:
         return reporting(partial(call_script, script))(*args, **named)
 
-    # The script may have bound `Function.apply` long ago, but that still looks this method up in each call.
     replace(stack, _SingleLevelFunction, "apply", classmethod(outside_graphs(apply, recursive=False)))
     replace(stack, OutputGraph, "call_user_compiler", compile_reporting)
     replace(stack, torch.jit.ScriptFunction, "__call__", outside_graphs(call_reporting))

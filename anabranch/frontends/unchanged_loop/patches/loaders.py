@@ -45,7 +45,8 @@ class LoaderPass:
             do so only at the start of a pass, which spares the other steps the exchange of the generators' states.
         drawn: The batches that are being loaded.
         unused: Those that the script has received, and that have had no backward pass.
-        used: The others.
+        used: The latest of the others.
+        used_count: The number of all of those.
         read_ahead: How many batches the script holds beyond the one that it trains, or None if that is not known yet.
         is_read_ahead_observed: Whether a forward pass has shown that. Otherwise the script may have skipped them.
         is_rest_counted: Whether the position includes the batches that the script has skipped at its end.
@@ -74,6 +75,7 @@ class LoaderPass:
         self.drawn: deque[TrackedBatch] = deque()
         self.unused: deque[TrackedBatch] = deque(maxlen=MAX_REMEMBERED)
         self.used: deque[TrackedBatch] = deque(maxlen=MAX_REMEMBERED)
+        self.used_count = 0
         self.read_ahead: int | None = None
         self.is_read_ahead_observed = False
         self.is_rest_counted = False
@@ -85,7 +87,7 @@ class LoaderPass:
         if self.is_stateful is not None:
             return
         # This module is imported while the script's libraries still are.
-        from anabranch.identity.trials.dataset_reads import is_stateful
+        from anabranch.trials.dataset_reads import is_stateful
 
         with unobserved():
             self.is_stateful = not self.is_stream and is_stateful(self.dataset)
@@ -148,6 +150,7 @@ class LoaderObserver(Protocol):
 
 
 def watch_loaders(observer: LoaderObserver, stack: ExitStack) -> None:
+    """Report every loader's passes, indices and batches to the observer, until `stack` closes."""
     _watch_passes(observer, stack)
     _watch_draws(observer, stack)
     _watch_batches(observer, stack)
@@ -155,6 +158,7 @@ def watch_loaders(observer: LoaderObserver, stack: ExitStack) -> None:
 
 
 def _watch_passes(observer: LoaderObserver, stack: ExitStack) -> None:
+    """Give a loader's iterator a new `LoaderPass` whenever it begins a pass."""
     construct = TorchIterator.__init__
     reset: Any = TorchIterator._reset
 
@@ -184,6 +188,7 @@ class _NotLoaded(Exception):
 
 
 def _watch_draws(observer: LoaderObserver, stack: ExitStack) -> None:
+    """Let the observer choose which of the sampler's indices are loaded."""
     next_indices: Any = TorchIterator._next_index
 
     @wraps(next_indices)
@@ -204,6 +209,7 @@ def _watch_draws(observer: LoaderObserver, stack: ExitStack) -> None:
 
 
 def _watch_batches(observer: LoaderObserver, stack: ExitStack) -> None:
+    """Pass each batch through the observer on its way to the script."""
     next_batch = TorchIterator.__next__
 
     @wraps(next_batch)

@@ -127,6 +127,7 @@ class ModuleCalls:
     def _dispatch(
         self, token: Interceptor, module: torch.nn.Module, call: Callable[..., Any], args: Any, named: Any
     ) -> Any:
+        """Hand an outermost call, or a recomputation in a backward pass, to its handler. Any other runs unchanged."""
         if is_in_backward():
             return self._on_recomputation(token, module, partial(call, *args, **named), (args, named))
         token.is_inner |= self.is_inside

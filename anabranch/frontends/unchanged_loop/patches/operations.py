@@ -31,6 +31,8 @@ class OpaqueKernel(NamedTuple):
 
 
 class _ThreadTracingState(threading.local):
+    """Says who observes the current thread's operations, and whether the script's own code is running."""
+
     observer: OnOperation | None = None
     depth = 0  # of `unobserved`
     is_on_stack = False
@@ -102,6 +104,8 @@ def is_in_kernel() -> bool:
 
 
 class _OperationReportingMode(TorchFunctionMode):
+    """Runs each torch function, and reports it to the thread's observer."""
+
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         if torch.compiler.is_compiling() or _is_question(func):
             return func(*args, **kwargs or {})

@@ -21,6 +21,8 @@ from anabranch.workers.common.patching import replace
 
 
 class StepObserver(Protocol):
+    """Is told of each attempted optimizer step, and may suppress it."""
+
     def before_step(self, optimizer: Optimizer) -> None: ...
 
     def suppresses(self, optimizer: Optimizer) -> bool:
@@ -31,6 +33,7 @@ class StepObserver(Protocol):
 
 
 def watch_steps(observer: StepObserver, stack: ExitStack) -> None:
+    """Report the steps of all optimizers and gradient scalers to the observer, until `stack` closes."""
     add_hooks = Optimizer.profile_hook_step
     scaled_step = torch.amp.GradScaler.step
     attempts = 0
@@ -67,6 +70,7 @@ def _closure_in(args: tuple[Any, ...], named: dict[str, Any]) -> Any:
 
 
 def _suppressible(step: Callable[..., Any], observer: StepObserver) -> Callable[..., Any]:
+    """Wrap an optimizer's `step` so that only its closure runs while the observer suppresses it."""
     suppresses = outside_graphs(observer.suppresses)
 
     @wraps(step)

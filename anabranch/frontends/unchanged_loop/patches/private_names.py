@@ -48,12 +48,12 @@ def check_torch() -> None:
     if missing:
         raise UsageError(
             f"torch {torch.__version__} lacks {', '.join(missing)}, which Anabranch {VERSION} needs to follow an "
-            "unchanged loop: install torch 2.13, or a newer Anabranch"
+            "unchanged loop: install torch 2.16, or a newer Anabranch"
         )
 
 
 def _resolved(path: str) -> Any:
     try:
         return resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None

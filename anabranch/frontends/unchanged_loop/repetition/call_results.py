@@ -28,6 +28,7 @@ class CallResult(NamedTuple):
         return tensors_in([self.output, *self.entries])
 
     def apply(self, arguments: Any, tallies: list[ModuleAttribute]) -> None:
+        """Repeat the call's changes to the dictionaries among its arguments, and to the module's counters."""
         if any(self.entries):
             for argument, entries in zip(dicts_in(arguments), self.entries, strict=True):
                 argument.update(entries)

@@ -137,6 +137,7 @@ class BatchCalls:
             self.summaries.on_call(call.key, inputs, outputs, trains=not call.is_frozen, is_answered=True)
 
     def take(self, inputs: CallInputs) -> RecordedCall | None:
+        """Return the recorded call that answers these inputs in a repetition, or None if the call must run."""
         if self.mode is not CallMode.REPEATING:
             return None
         candidates = self.records.candidates(inputs.signature, with_earlier=self.follows_summaries)
@@ -175,6 +176,7 @@ class BatchCalls:
     # --- real calls ---------------------------------------------------------------------------------------
 
     def begin_real(self, call: ScriptCall) -> RealCall:
+        """Note the state before a call that really runs, and start its checks."""
         self.recomputations.note_call(call.inputs.signature, None)
         before = BeforeCall(call.arguments, self._modules.attributes(call.token, AttributeRole.TALLY))
         is_in_window = self._examination.is_in_window
@@ -182,6 +184,7 @@ class BatchCalls:
         return RealCall(call, self.passes, before, check)
 
     def end_real(self, real: RealCall, output: Any, nodes: range) -> None:
+        """Conclude the checks of a call that has run, and record it if it can be repeated."""
         call = real.call
         token = call.token
         inputs = call.inputs

@@ -51,6 +51,7 @@ class RandomStates:
 
     @contextmanager
     def in_common(self) -> Iterator[None]:
+        """Use the state that all workers have in common during the block."""
         was_own = self._is_own
         self.use_common()
         try:

@@ -36,6 +36,7 @@ class OmittedOutputs:
             tensor.__class__ = _omitted_form(type(tensor))
 
     def fill(self) -> None:
+        """Run the call after all, and give the stand-ins their values and their former classes."""
         outputs = dict(self._outputs)
         for tensor in outputs.values():
             tensor.__class__ = type(tensor).__bases__[-1]

@@ -64,6 +64,7 @@ class OtherData:
         self._probed_batches += 1
 
     def note_difference(self) -> None:
+        """Note that a repetition has met other data than its record."""
         if self.has_own_data:
             self._draws_same_data = False
         else:
@@ -89,6 +90,7 @@ class OtherData:
         self.announce(what)
 
     def announce(self, what: str) -> None:
+        """Warn once that some training figures may be false. `what` names them."""
         if not self._has_announced:
             self._has_announced = True
             show(

@@ -44,6 +44,7 @@ class CallInputs(NamedTuple):
 
 
 def inputs_of(function: object, is_training: bool, arguments: tuple[Any, dict[str, Any]]) -> CallInputs:
+    """Describe a call's arguments by their tensors, and by the signature that a matching record must have."""
     leaves = tree_leaves(arguments)
     tensors = tensors_in(arguments)
     shapes = tuple((tensor.shape, tensor.dtype, tensor.device) for tensor in tensors if not tensor.is_nested)
@@ -156,5 +157,5 @@ def link_to(tensors: list[torch.Tensor]) -> torch.Tensor:
 
 def attached(tensor: torch.Tensor, *others: torch.Tensor) -> torch.Tensor:
     with torch.enable_grad():
-        result: torch.Tensor = _ZeroGradient.apply([tensor], *others)  # type: ignore[no-untyped-call]
+        result: torch.Tensor = _ZeroGradient.apply([tensor], *others)
     return result

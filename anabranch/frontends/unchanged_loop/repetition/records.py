@@ -61,6 +61,7 @@ class CallRecords:
         self._variants: dict[CallSignature, _Variants] = {}
 
     def begin_record(self, random_state: RandomState, *, keeps_earlier: bool) -> None:
+        """Begin the record of a real batch. With `keeps_earlier`, the calls of the previous ones stay available."""
         self._records += 1
         if self.last is not None:
             self._trained_keys = {call.key for call in self.last.calls if call.has_reached_loss}
@@ -105,6 +106,7 @@ class CallRecords:
         return variants
 
     def note_outputs(self, signature: CallSignature, outputs: list[torch.Tensor]) -> None:
+        """Note whether the calls with this signature always give outputs of the same shapes."""
         variants = self._variants_of(signature)
         layout = [tensor.shape for tensor in outputs if not tensor.is_nested]
         variants.layout = variants.layout or layout

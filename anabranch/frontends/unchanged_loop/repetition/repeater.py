@@ -148,6 +148,7 @@ class Repeater:
             self._examination.share_operations()
 
     def end(self) -> None:
+        """End the current batch, whether it was recorded, repeated or only watched."""
         self._calls.end_batch()
         self._modules.end_search()
         self._draws.give_back()
@@ -157,6 +158,7 @@ class Repeater:
         self._follow_operations()
 
     def forget(self) -> None:
+        """End the current batch, and drop all records."""
         self.end()
         self._calls.records = CallRecords()
         self._calls.summaries.drop_ended_batch()

@@ -75,6 +75,7 @@ class StandInGradients:
 
     @torch.no_grad()
     def remove(self) -> None:
+        """Take the stand-ins back, so that each gradient is zero or None again."""
         for parameter, had_gradient in self._filled.values():
             if not had_gradient:
                 parameter.grad = None

@@ -119,6 +119,7 @@ class Summaries:
     def on_call(
         self, key: int, inputs: list[torch.Tensor], outputs: list[torch.Tensor], *, trains: bool, is_answered: bool
     ) -> None:
+        """Note how a module's outputs derive from the batch. A call that `is_answered` has them from a record."""
         if trains:
             self.drop_ended_batch()
         earlier = self._of(inputs)
@@ -139,6 +140,7 @@ class Summaries:
             self._derivations[memory_of(output)] = derivation
 
     def follow(self, operation: OperationEffects) -> None:
+        """Note how an operation's results derive from module outputs, and exchange a number that summarizes them."""
         earlier = self._of(operation.inputs)
         if not earlier:
             return
@@ -179,6 +181,7 @@ class Summaries:
         )
 
     def _exchange(self, result: torch.Tensor, derivation: _Derivation) -> None:
+        """Keep a number of a real batch, or write the kept one over that of a repetition with other data."""
         if not is_dense(result) or (result.dtype is torch.bool and not result.ndim):  # `any` may guard a lookup.
             return
         if not derivation.is_repeated:

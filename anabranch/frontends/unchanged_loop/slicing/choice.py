@@ -35,6 +35,7 @@ class SliceChoice:
         return self.check.allows_slices and self._evidence.allows_slices and not self._batches.combines_loaders
 
     def choose(self, source: LoaderPass, indices: Any, batch: TrackedBatch, status: LoopStatus) -> Any:
+        """Return the indices to load, which are this worker's slice or all of them."""
         batch.take()
         if not status.others or not self._may_slice(source, batch) or self.check.wants_whole_batch():
             return indices
@@ -51,6 +52,7 @@ class SliceChoice:
         return not is_short and (self._limits.splits_own_batches or not source.has_own_batches)
 
     def exchange(self, whole_step_reason: str) -> None:
+        """Forbid slices if the script has shown an obstacle, and share the verdict with the other workers."""
         source = self._batches.source
         if whole_step_reason:
             self.check.refuse(SliceObstacle.WHOLE_STEPS, whole_step_reason)

@@ -53,6 +53,7 @@ class LossCheck:
         self._deviations: list[float] = []
 
     def wants_whole_batch(self) -> bool:
+        """Count a batch, and return whether it must stay whole for the comparison."""
         if self.verdict is not None:
             return False
         self._draws += 1
@@ -77,6 +78,7 @@ class LossCheck:
             self._recent.clear()
 
     def _judge(self) -> DeclarationVerdict | None:
+        """Return the verdict on the declared loss, or None if more samples are needed."""
         count = len(self._deviations)
         if count < MIN_SAMPLES:
             return None

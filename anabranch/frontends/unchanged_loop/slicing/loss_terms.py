@@ -34,6 +34,7 @@ class LossTerm(Enum):
 
 
 def terms_of(loss: torch.Tensor, examples: int) -> set[LossTerm]:
+    """Return the kinds of term in the loss of so many examples."""
     terms: set[LossTerm] = set()
     for node, divisions in _term_nodes(loss):
         terms.update(_term_at(node, examples, is_divided=bool(divisions)))
@@ -110,6 +111,7 @@ def _has_variable_divisor(node: Any) -> bool:
 
 
 def _term_at(node: Any, examples: int, *, is_divided: bool) -> Iterator[LossTerm]:
+    """Yield the kinds of term that one node of the graph shows."""
     operation = _operation(node)
     reduction = _reduction(node)
     if operation == "Div":

@@ -66,6 +66,7 @@ class StepAccounts:
         self._gradients = self._gradient_versions()
 
     def after_backward(self) -> None:
+        """Note which parameters this backward pass has reached."""
         if self._gradients:
             pairs = zip(self._gradients, self._gradient_versions(), strict=True)
             self._is_reached |= np.array([before != now for before, now in pairs])

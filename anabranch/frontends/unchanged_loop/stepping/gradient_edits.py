@@ -36,10 +36,12 @@ class GradientEdits:
 
     Attributes:
         reason: Why the script's steps must stay whole, or "".
+        has_own_factor: Whether it has multiplied a gradient by anything but 1, or 1 divided by the step's batches.
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], stack: ExitStack) -> None:
         self.reason = ""
+        self.has_own_factor = False
         self._optimizers = optimizers
         self._optimizer = optimizers[0]  # the one that is watched in this step
         self._random = random.Random(0)  # A fixed interval might never meet a script's periodic edits.
@@ -53,6 +55,7 @@ class GradientEdits:
         watch_rescaling(self._measure, self._measure, stack)
 
     def begin_step(self) -> None:
+        """Choose the gradients to watch: all of one optimizer in the first steps, and later a few in some steps."""
         self._steps += 1
         if self.reason or (self._steps > FIRST_STEPS and self._random.random() > SAMPLED_SHARE):
             return
@@ -102,6 +105,7 @@ class GradientEdits:
         self._marked = []
 
     def end_step(self) -> None:
+        """Read the measurements if that is due, and set `reason` if a gradient's factor has varied."""
         self._watched_hooks.close()
         self._sampled = []
         self._marked = []
@@ -110,9 +114,16 @@ class GradientEdits:
         for keys, measured in self._unread:
             norms = measured.cpu().double()  # [measurements, parameters]
             for key, factor in zip(keys, (norms[1::2] / norms[:-1:2]).prod(0).tolist(), strict=True):
-                if 0 < factor < math.inf and abs(factor / self._factors.setdefault(key, factor) - 1) > TOLERANCE:
-                    self.reason = "the script changes its gradients itself, as by clipping or a count of tokens"
+                if 0 < factor < math.inf:
+                    self._judge(key, factor)
         self._unread.clear()
+
+    def _judge(self, key: tuple[int, int], factor: float) -> None:
+        if abs(factor / self._factors.setdefault(key, factor) - 1) > TOLERANCE:
+            self.reason = "the script changes its gradients itself, as by clipping or a count of tokens"
+        _, batches = key
+        if batches and min(abs(factor - 1), abs(factor * batches - 1)) > TOLERANCE:  # A hook sees only one batch.
+            self.has_own_factor = True
 
 
 def _restore_hook(hooks: dict[int, Any], number: int, hook: Callable[[Any], Any]) -> None:

@@ -29,6 +29,7 @@ class GradientHooks:
         return self._is_calling or is_in_backward()
 
     def note_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Note an optimizer's step within a backward pass, and the parameters that it updates."""
         self._has_stepped = True
         reached = [parameter for parameter in parameters_of(optimizer) if parameter.grad is not None]
         self._stepping.update({id(parameter): parameter for parameter in reached})

@@ -56,6 +56,10 @@ class ScaledSteps:
             self._local[id(optimizer)] = [one for one in parameters if id(one) not in known and not one.requires_grad]
             self._parameters[id(optimizer)] = parameters
 
+    @property
+    def optimizer_step(self) -> OptimizerStep:
+        return self._step
+
     def knows(self, optimizer: Any) -> bool:
         return id(optimizer) in self._parameters
 
@@ -65,6 +69,7 @@ class ScaledSteps:
         return not are_the_same or any(one.requires_grad for one in self._local[id(optimizer)])
 
     def begin(self, batch: TrackedBatch) -> None:
+        """Begin a real step, with the factors for this batch's share and slice."""
         self.state = after(self.state, LoopEvent.TRAIN)
         self._step.begin(self.strides.begin(batch.share, batch.size, batch.whole))
         if batch.size < batch.whole or (batch.share < 1 and self.strides.accumulation > 1):
@@ -97,6 +102,7 @@ class ScaledSteps:
         return self._step.is_stepping
 
     def has_stepped(self, optimizer: Any = None) -> bool:
+        """Whether this optimizer, or else any, has made the current step."""
         if optimizer is None:
             return bool(self._step.made)
         return id(optimizer) in self._step.made

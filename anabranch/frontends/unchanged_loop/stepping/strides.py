@@ -72,7 +72,7 @@ class Strides:
         return sum(one.invariance.holds for one in self._observers.values()) == max(1, len(self._scalings))
 
     def with_safeguards(self, capacity: Capacity) -> Capacity:
-        """Add to the report what allows this worker a longer stride. Only a host with schema 15 reads it."""
+        """Add to the report what allows this worker a longer stride."""
         observers = self._observers.values()
         safeguards = {
             "damps_stride": self._is_scale_invariant and all(one.damping.is_measured for one in observers),
@@ -128,7 +128,7 @@ class Strides:
 
     def exchange(self, job: JobStatus | None, capacity: Capacity) -> Capacity:
         """Follow the job's tuned rates, and add to the report what this worker knows about its optimizers."""
-        if self._is_scale_invariant and job is not None and job.recipe.response:  # An earlier host lacks the field.
+        if self._is_scale_invariant:
             capacity = capacity.model_copy(update={"scale_invariant": True})
         return exchange_tuned_rates(self._scalings, job, capacity)
 

@@ -90,6 +90,7 @@ class BatchTracker:
 
     @property
     def has_loader(self) -> bool:
+        """Whether the script's steps take their batches from a loader."""
         return self.source is not None and self._steps_without_batch <= MAX_STEPS_PER_BATCH
 
     @property
@@ -233,6 +234,7 @@ class BatchTracker:
         return batches
 
     def _take_delivered(self, candidates: list[LoaderPass]) -> list[TrackedBatch]:
+        """Choose the training loader among those that have delivered batches, and return the batches of this pass."""
         if self.source is not None and _is_read_across(self.source, candidates[-1]):
             return self._take(self.source, 1)
         running = [source for source in candidates if not source.is_exhausted]
@@ -306,10 +308,12 @@ class BatchTracker:
     def _take(self, source: LoaderPass, count: int) -> list[TrackedBatch]:
         batches = [source.unused.popleft() for _ in range(count)]
         source.used.extend(batches)
+        source.used_count += len(batches)
         return batches
 
     @property
     def step_batches(self) -> list[TrackedBatch]:
+        """The batches that the current step has used so far."""
         return self._step
 
     def end_step(self) -> list[TrackedBatch]:

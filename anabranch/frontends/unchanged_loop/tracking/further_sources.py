@@ -46,18 +46,21 @@ class FurtherSources:
         self._training_batches += 1
 
     def note_other_batch(self, source: LoaderPass) -> None:
+        """Note a batch from another loader than the training one, which may turn out to be a further source."""
         if source not in self:
             candidate = self._candidates.setdefault(source, _Candidate())
             candidate.batches += 1
             candidate.next_node = torch._C._autograd._get_sequence_nr()
 
     def before_backward(self, roots: list[torch.Tensor]) -> None:
+        """Note each candidate for which the first operation after its batch is a part of this loss."""
         for source, candidate in self._candidates.items():
             if candidate.next_node is not None and not (candidate.has_reached_loss or source.is_exhausted):
                 candidate.has_reached_loss = candidate.next_node in (node._sequence_nr() for node in nodes_of(roots))
             candidate.next_node = None
 
     def end_step(self) -> None:
+        """Accept the candidates that have reached the loss with only a few batches."""
         for source, candidate in self._candidates.items():
             loader = source.loader()
             is_brief = not source.is_exhausted and candidate.batches <= self._training_batches + 1

@@ -14,6 +14,7 @@ def nodes_of(tensors: Iterable[torch.Tensor]) -> Iterator[Any]:
 
 
 def nodes_behind(nodes: Iterable[Any]) -> Iterator[Any]:
+    """Yield these nodes, and those that they depend on."""
     waiting = list(nodes)
     seen = set(waiting)
     while waiting:

@@ -34,6 +34,7 @@ class RunningStatistics:
                     layer.momentum = raised
 
     def restore(self) -> None:
+        """Give the layers their own momentum back."""
         for layer, own, raised in self._changes:
             if layer.momentum is raised:  # Otherwise the script has set another meanwhile.
                 layer.momentum = own

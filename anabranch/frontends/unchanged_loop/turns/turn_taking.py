@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from anabranch.frontends.unchanged_loop.dealing import Dealer, DealtBatch, further_indices
+from anabranch.frontends.unchanged_loop.dealing import Dealer, DealtBatch, LockstepDealer, further_indices
 from anabranch.frontends.unchanged_loop.evidence.examination import WINDOW_BATCHES, Examination
 from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
@@ -57,6 +57,7 @@ class TurnTaking:
         statistics: RunningStatistics,
         accounts: StepAccounts,
         skipped_turns: SkippedTurns,
+        lockstep: LockstepDealer,
         *,
         accumulated_passes: int,
     ) -> None:
@@ -68,6 +69,7 @@ class TurnTaking:
         self._examination = examination
         self._evidence = examination.evidence
         self._dealer = Dealer()
+        self._lockstep = lockstep
         self._statistics = statistics
         self._accumulation = accumulated_passes
         self._accounts = accounts
@@ -94,7 +96,16 @@ class TurnTaking:
     @property
     def needs_record(self) -> bool:
         status = self._link.status
+        if self._lockstep.is_active:
+            return self._evidence.obstacle is None and self._lockstep.is_dividing
         return self._evidence.obstacle is None and (status.turns is not None or not status.part)
+
+    @property
+    def lockstep_obstacle(self) -> str:
+        """Why the workers cannot be sure to give each batch to exactly one of them. It completes "the script …"."""
+        if self._skips_batches:
+            return "skips some of its batches"
+        return "" if self._follows_loader else "does not take one batch at a time from a loader, or keeps them"
 
     @property
     def _may_repeat(self) -> bool:
@@ -112,6 +123,10 @@ class TurnTaking:
 
     def _deal(self, batch: TrackedBatch, index: int | None) -> bool:
         """Without an `index`, all workers but the spares train the batch. Return whether it is a further one."""
+        if self._lockstep.is_active:
+            place = None if index is None or not self._follows_loader else index - self._step_position
+            self._lockstep.deal(batch, self._steps, place, may_repeat=self._may_repeat)
+            return False
         status = self._link.status
         if self._accounts.needs_whole_steps and self._follows_loader:
             ahead = 0 if index is None else index - self._step_position
@@ -137,7 +152,10 @@ class TurnTaking:
 
     def _can_replace(self, source: LoaderPass) -> bool:
         is_followed = self._follows_loader and source.read_ahead is not None and source.is_in_order
-        return is_followed and self._may_copy(source)
+        # A script may skip batches by their content, and a worker without a part would never get another to copy.
+        may_lack_part = self._lockstep.is_active or not self._link.status.part
+        skips_copies = may_lack_part and self._tracker.skipped_slices > (source.read_ahead or 0) + 1
+        return is_followed and not skips_copies and self._may_copy(source)
 
     def _may_copy(self, source: LoaderPass) -> bool:
         """A copy that is trained in another batch's place would meet that one's cached targets.
@@ -157,7 +175,8 @@ class TurnTaking:
         position = self._tracker.position + len(source.unused) + len(source.drawn)
         if not (self._may_repeat and self._can_replace(source) and self._mode.is_shown_to_train(source)):
             return indices
-        if not status.part and position >= status.position:  # This spare may get turns before the batch arrives.
+        may_get_turns = not status.part and position >= status.position  # before this batch arrives
+        if may_get_turns and not self._lockstep.is_active:
             return indices
         if self._deal(batch, position) and source.is_shuffled and status.turns is not None:
             return further_indices(indices, len(source.dataset), status.turns)
@@ -227,6 +246,7 @@ class TurnTaking:
         self._begin_batch(batch, is_repeated=not batch.is_own, is_recorded=self.needs_record)
 
     def _begin_batch(self, batch: TrackedBatch, *, is_repeated: bool, is_recorded: bool) -> None:
+        """Make this the current batch, and tell the repeater to repeat, record or only watch it."""
         self.batch = batch
         self._begun_batches += 1
         self._first_node = torch._C._autograd._get_sequence_nr()
@@ -329,6 +349,7 @@ class TurnTaking:
         return batch
 
     def after_backward(self) -> None:
+        """In a loop that accumulates without a loader, take a backward pass as the end of a batch."""
         self._is_in_backward = False
         if self._follows_loader or not self._accumulation:
             return
@@ -338,6 +359,7 @@ class TurnTaking:
             self._end_batch()
 
     def end_step(self) -> list[TrackedBatch]:
+        """End the step, and return its batches."""
         batches = self.batches_of_step()
         self.step_batches = []
         self._step_lengths.append(len(batches))

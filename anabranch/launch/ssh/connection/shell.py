@@ -18,7 +18,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from anabranch._util import compat
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.connection.address import LOCAL, Address, bracketed
 from anabranch.launch.ssh.connection.subprocesses import communicate, last_line, output_of, started, write
@@ -85,7 +84,7 @@ class MachineShell:
             errors = asyncio.create_task(process.stderr.read(), name="read the errors of ssh")
             try:
                 write(process, _framed(f"{{ {script}\n}} </dev/null\necho '{_READY}'; cat"))
-                async with compat.timeout(ANSWER_S):
+                async with asyncio.timeout(ANSWER_S):
                     output = await process.stdout.readuntil(_READY.encode())
                 self._login = process
             except asyncio.IncompleteReadError as ended:

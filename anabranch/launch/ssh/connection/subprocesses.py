@@ -107,6 +107,7 @@ def write(process: Process, data: bytes) -> None:
 
 
 def last_line(text: str) -> str:
+    """Return the last line that is not blank, as the reason of a command's failure."""
     for line in reversed(text.splitlines()):
         if line.strip():
             return line.strip()

@@ -69,10 +69,12 @@ class Screen:
         self._shown_at = time.monotonic()
 
     def notify(self, text: str) -> None:
+        """Show one of the launcher's own messages."""
         with suppress(OSError):  # A closed terminal must not keep the launcher from stopping its workers.
             self._console.print(Text.from_ansi(f"anabranch: {without_passwords(text)}"))
 
     def output(self, line: str) -> None:
+        """Show a line of the script's output."""
         with suppress(OSError):
             if self._console.is_terminal and sys.stdout.isatty():
                 self._console.print(Text.from_ansi(line))
@@ -96,6 +98,7 @@ class Screen:
         self._time_line = time_line(status)
 
     def machines(self, states: list[MachineState], launch: LaunchHeading | None = None) -> None:
+        """Update the table of machines, and redraw the screen."""
         self._machines = [state.shown() for state in states]
         self._heading = "" if launch is None else heading(launch.model_dump())
         self._show()
@@ -116,6 +119,7 @@ class Screen:
         return next(iter(self._bars.values()), [])
 
     def _show(self) -> None:
+        """Redraw the display in a terminal. A log gets an occasional summary in one line instead."""
         if self._console.is_terminal and not self._console.is_dumb_terminal:
             with suppress(OSError):
                 self._live.start()
@@ -147,5 +151,6 @@ class Screen:
         return Group(*rows, bar, *own_bars)
 
     def end_progress(self) -> None:
+        """Remove the table and the progress bar."""
         with suppress(OSError):
             self._live.stop()

@@ -64,11 +64,13 @@ class CurveReader:
         self._by_tag_and_folder = defaultdict[tuple[str, str], _ThinnedCurve](_ThinnedCurve)
 
     async def follow(self, script_files: Callable[[], list[str]]) -> None:
+        """Read the event files at intervals, until cancelled."""
         while True:
             await asyncio.sleep(READ_INTERVAL_S)
             await asyncio.to_thread(self.read, script_files())
 
     def read(self, script_files: Iterable[str]) -> None:
+        """Update `curves` with what is new in the event files among these."""
         names = {name for name in script_files if ".tfevents." in os.path.basename(name)}
         for name in sorted(names - self._unreadable):
             try:

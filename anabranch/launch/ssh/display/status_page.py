@@ -13,7 +13,6 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from importlib import import_module
 
-from anabranch._util import compat
 from anabranch.errors import AnabranchError
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
@@ -128,7 +127,7 @@ async def _announce_to(
         try:
             while await find_url() == url:
                 try:
-                    async with compat.timeout(REPLY_S):
+                    async with asyncio.timeout(REPLY_S):
                         await announcer.send(describe())
                     is_delivered = True
                 except (AnabranchError, *STALL) as error:

@@ -19,6 +19,7 @@ class LaunchTimes:
 
 
 def shares_of(merged_tokens: Mapping[str, float]) -> dict[str, float]:
+    """Return each worker's fraction of the merged tokens."""
     total = sum(merged_tokens.values())
     if not total:
         return {}

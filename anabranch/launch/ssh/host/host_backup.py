@@ -49,6 +49,7 @@ class HostBackup:
         self._copy = HostCopy(self.folder, launch.merge_waits)
 
     def last_seen_step(self) -> int:
+        """Return the step that `track_progress` has last recorded, or 0."""
         return int(self._read(_REACHED) or 0)
 
     def copy_age_s(self) -> float | None:
@@ -92,6 +93,7 @@ class HostBackup:
         return ""
 
     async def track_progress(self, host: HostProcess) -> None:
+        """Keep recording the job's step in the launch's folder, until cancelled."""
         record = self._launch.record
         while True:
             await asyncio.sleep(STATUS_INTERVAL_S)
@@ -132,7 +134,7 @@ class HostBackup:
                 if not has_warned:
                     self._launch.screen.notify(f"the host's checkpoint cannot be copied to this machine: {error}")
                 has_warned = True
-            except (MachineFailed, asyncio.IncompleteReadError, zlib.error):
+            except MachineFailed, asyncio.IncompleteReadError, zlib.error:
                 pass  # `HostProcess` notices a lost connection, and the next copy begins anew.
             last_copy_s = time.monotonic() - began
 

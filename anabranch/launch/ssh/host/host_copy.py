@@ -53,7 +53,7 @@ class HostCopy:
         request = {"run": f"{host_folder}/{host_files.run_name(launch)}", "ended_launch": launch}
         try:
             return await self._copy(machine, request, None)
-        except (asyncio.IncompleteReadError, zlib.error):
+        except asyncio.IncompleteReadError, zlib.error:
             raise ConnectionLost("the connection has ended") from None
 
     async def _copy(self, machine: Machine, request: dict[str, str], is_wanted: Callable[[], bool] | None) -> bool:
@@ -118,6 +118,7 @@ class HostCopy:
         return True
 
     async def upload(self, machine: Machine, run: str) -> None:
+        """Send the copy to a machine, where it becomes the run directory `run`."""
         paths = sorted(path for path in self._link.rglob("*") if path.is_file())
         files = [[str(path.relative_to(self._link)), path.stat().st_size, path.stat().st_mtime_ns] for path in paths]
         size = size_text(sum(path.stat().st_size for path in paths))

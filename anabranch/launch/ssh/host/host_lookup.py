@@ -38,7 +38,7 @@ def host_of(folder: Path, *, accepts_copy: bool = False) -> str:
         announced = _url_in(folder / URL_FILE)
     elif accepts_copy and (folder / _COPY).is_dir():
         record = launch_folder.record()
-        if record.format >= 3 and not any(holding.kind == "host" for holding in record.holdings):
+        if not any(holding.kind == "host" for holding in record.holdings):
             return str(folder / _COPY)
     local = _url_in(folder / _RUN_DIRECTORY / "url")
     # The directory may be that of an earlier attempt, before the host moved. Each host has its own certificate.
@@ -76,6 +76,7 @@ def _url_in(file: Path) -> RunUrl | None:
 
 
 def _why_unreachable(record: LaunchRecord, folder: Path) -> str:
+    """Complete the sentence "the launch N …" with the reason why it has no host to reach, and the remedy."""
     if record.state == "finished":
         if record.url:
             return "is finished, and the script's files are in the project. To reach its host, give the run's URL"

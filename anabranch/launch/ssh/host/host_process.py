@@ -13,7 +13,6 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks, run_beside
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed, ServerError
 from anabranch.host.run_setup.run_directory import LOOPBACK
@@ -98,6 +97,7 @@ class HostProcess:
 
     @property
     def directory(self) -> str:
+        """The run directory on the host's machine."""
         return f"{self._keeper_folder}/{self._run_name}"
 
     @property
@@ -148,6 +148,7 @@ class HostProcess:
         self._process.kill()
 
     async def _run(self, is_ready: bool) -> None:
+        """Run the host until it ends, and start it again after a failure. Raises `ServerError` if it cannot run."""
         failures = FailureCounter()
         problem = ""
         while not failures.is_exhausted:
@@ -259,6 +260,7 @@ class HostProcess:
         self._has_addresses = True
 
     async def _forward(self, port: int, preferred: int = 0) -> int:
+        """Return the port of this machine that leads to one of the host's."""
         if not self.is_remote:
             return port
         local_port = self._ports.setdefault(port, preferred or free_port())
@@ -289,7 +291,7 @@ class HostProcess:
     async def _run_command(self, command: str, argument: str) -> str:
         """Without a forwarded port, only a command on its own machine reaches the host."""
         words = shlex.join([command, self.directory, argument])
-        async with compat.timeout(ANSWER_S):
+        async with asyncio.timeout(ANSWER_S):
             return await self.machine.shell.run(f"{self.machine.installation.command('anabranch')} {words}")
 
     async def write_checkpoint(self) -> None:
@@ -302,7 +304,7 @@ async def status_at(url: RunUrl) -> dict[str, Any]:
     """Return a run's status, which is empty if its host does not answer."""
     operate = await import_operate()
     with suppress(AnabranchError, ValueError, *operate.STALL):
-        async with compat.timeout(ANSWER_S):
+        async with asyncio.timeout(ANSWER_S):
             return dict(await operate.status(url))
     return {}
 
@@ -311,7 +313,7 @@ async def command_at(url: RunUrl, action: str, member: str = "") -> bool:
     """Send a run an operator's command, and return whether it has been carried out."""
     operate = await import_operate()
     with suppress(AnabranchError, *operate.STALL):
-        async with compat.timeout(SAVE_S):
+        async with asyncio.timeout(SAVE_S):
             await operate.obeyed(url, action, lambda _: None, key=member, by="the launcher")
             return True
     return False
@@ -331,7 +333,7 @@ async def _is_refused(port: int) -> bool:
     context.check_hostname = False  # Only the handshake is sent.
     context.verify_mode = ssl.CERT_NONE
     try:
-        async with compat.timeout(ANSWER_S):
+        async with asyncio.timeout(ANSWER_S):
             _, writer = await asyncio.open_connection(LOOPBACK, port, ssl=context)
     except TimeoutError:  # The link is busy.
         return False

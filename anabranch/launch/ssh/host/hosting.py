@@ -96,6 +96,7 @@ class Hosting:
         """Return once the host is on none of these machines. Raises an `AnabranchError` if it cannot move."""
 
     async def route(self, machine: Machine) -> Route:
+        """Wait for the host, and return a machine's way to it, which is direct or through the launcher's tunnel."""
         url = await self.url()
         direct_url = url if _depends_on_address(url) else await self._direct_url(machine, url)
         route = Route(direct_url or await self._tunnel_to(url, machine), needs_launcher=direct_url is None)

@@ -14,7 +14,7 @@ from collections.abc import Collection, Coroutine, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch._util.loops import end_tasks
 from anabranch.errors import MachineFailed, ServerError, UsageError
@@ -29,8 +29,6 @@ from anabranch.launch.ssh.host.relocation import Relocation, delete_host
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import SETTLE_S
 from anabranch.queue.client.url import RunUrl
-
-T = TypeVar("T")
 
 OTHER_MACHINE_S = 20.0  # for another machine to connect, if the host's has failed
 ASK_OTHERS_S = 10.0  # between two questions whether they still reach a host that the launcher does not
@@ -191,6 +189,7 @@ class OwnHosting(Hosting):
         return Route(url, needs_launcher, host.number, len(move.followers), move.is_restored)
 
     async def _direct_url_to(self, host: HostProcess, machine: Machine, own_url: RunUrl) -> RunUrl | None:
+        """Return the URL at which a machine reaches the host without a tunnel, or None if it needs one."""
         _, port = own_url.hosts[0]
         if machine is host.machine or (machine.shell.is_local and not host.is_remote):
             return own_url.at((LOOPBACK, port))
@@ -211,7 +210,7 @@ class OwnHosting(Hosting):
             )
         return None
 
-    def _spawn(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    def _spawn[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         task = asyncio.create_task(work, name=name)
         self._background.append(task)
         return task
@@ -355,6 +354,7 @@ class OwnHosting(Hosting):
                 await machine.close()
 
     async def _move(self, reason: str, *, is_planned: bool = False) -> None:
+        """Move the host to another machine. If a planned move is impossible, keep the reason for `leave`."""
         self._stage = _Stage.MOVING
         former = self._host
         if self._retiring is not None:

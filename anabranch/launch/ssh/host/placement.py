@@ -28,6 +28,7 @@ class Link:
 
     @property
     def update_s(self) -> float:
+        """The time in which one update crosses the link in its slower direction."""
         return self.round_trip_s + UPDATE_BYTES / min(self.up, self.down)
 
 

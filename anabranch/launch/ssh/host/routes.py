@@ -20,7 +20,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.errors import MachineFailed
 from anabranch.host.run_setup.run_directory import LOOPBACK
@@ -79,7 +78,7 @@ async def choose(machines: Mapping[str, Machine], prepare: Prepare, measured: as
 async def can_host_soon(machine: Machine, prepare: Prepare) -> bool:
     """Whether the machine of an earlier launch's host is free, and gets ready before a measurement would be over."""
     with suppress(TimeoutError):
-        async with compat.timeout(PREFERRED_S):
+        async with asyncio.timeout(PREFERRED_S):
             while not machine.connection_count:  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL_S)
             return not _is_busy(machine) and await asyncio.shield(prepare(machine))
@@ -162,7 +161,7 @@ async def measure_link(shell: MachineShell, enough: float) -> Link:
 
     A direction is not measured any further once it has shown `enough` bytes per second.
     """
-    async with compat.timeout(GIVE_UP_S), shell.start(_ECHO) as process:
+    async with asyncio.timeout(GIVE_UP_S), shell.start(_ECHO) as process:
         assert process.stdout is not None
         await process.stdout.readuntil(_BEGUN)
         round_trip_s = min([await _transfer(process, "ping", 0) for _ in range(_PINGS)])
@@ -210,7 +209,7 @@ async def measure_candidate(machine: Machine, others: Sequence[Machine]) -> Cand
     token = secrets.token_hex(8)
     rates: dict[str, float] = {}
     command = machine.installation.command(filler.__name__)
-    async with compat.timeout(GIVE_UP_S), machine.shell.start(command) as process:
+    async with asyncio.timeout(GIVE_UP_S), machine.shell.start(command) as process:
         write(process, json.dumps({"token": token}).encode() + b"\n")
         port = (await read_report(process, "port"))["port"]
         if not await _forwards(machine.shell, port, token):
@@ -220,9 +219,9 @@ async def measure_candidate(machine: Machine, others: Sequence[Machine]) -> Cand
         try:
             with suppress(TimeoutError):
                 for _ in others:
-                    async with compat.timeout(PEERS_S):
+                    async with asyncio.timeout(PEERS_S):
                         await read_report(process, "measuring")
-                    async with compat.timeout(PEERS_S + filler.LONGEST_S):
+                    async with asyncio.timeout(PEERS_S + filler.LONGEST_S):
                         report = await read_report(process, "rate")
                     if report["rate"]:
                         rates[report["name"]] = report["rate"]
@@ -254,6 +253,7 @@ async def _echo(machine: Machine, hosts: Sequence[str], port: int, token: str) -
 
 
 async def addresses_of(machine: Machine) -> list[str]:
+    """Return the addresses at which other machines may reach this one."""
     hosts = dict.fromkeys([await machine.shell.host_name(), *machine.info.addresses])
     return [host for host in hosts if not is_loopback(host)]
 

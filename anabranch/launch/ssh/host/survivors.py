@@ -88,4 +88,5 @@ async def _survey(machine: Machine, workers: list[str], question: Question) -> l
 
 
 async def call(machine: Machine, action: str, **arguments: Any) -> Any:
+    """Call a function of `remote/moving_scripts.py` on a machine."""
     return await machine.call_remote(action, moving_scripts.__name__, places=machine.worker_path(""), **arguments)

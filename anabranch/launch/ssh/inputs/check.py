@@ -114,6 +114,7 @@ class _Comparison:
         self._returned = returned.read(self._root)
 
     def run(self, notes: list[Sought]) -> None:
+        """Compare each path that the script has sought on its machine with the same path here."""
         for note in notes:
             with suppress(OSError, ValueError):  # The script could not read it here either.
                 if not os.path.exists(note.path) or not self._counts(note.path):
@@ -188,6 +189,7 @@ class _Comparison:
             self.pairs[path] = Counterpart(actual, *found)
 
     def _compare_listing(self, note: Sought) -> None:
+        """Note whether a folder that the script has listed lacks files, has further ones, or has different ones."""
         names = {name for name in os.listdir(note.path) if not name.startswith(".")}
         absent = {name for name in names - note.entries.keys() if _matches(note, name)}
         is_mixed = "__init__.py" in names or is_crowded(note.path, self._root)

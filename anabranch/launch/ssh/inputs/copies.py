@@ -130,6 +130,8 @@ async def difference_at(machine: Machine, path: str, actual: str, accepted: Coll
 async def _difference(
     machine: Machine, top: str, actual: str, theirs: Mapping[str, list[int]], accepted: Collection[str]
 ) -> str:
+    """Say how a machine's files at `actual` differ from the user's at `top`, or return "" if they are equal."""
+
     def counts(name: str) -> bool:
         return not name.endswith(".cache") and not is_within(top + name, accepted)
 

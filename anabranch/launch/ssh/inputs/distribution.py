@@ -101,6 +101,10 @@ class DataDistribution:
         return [other for other in others if other.machine.shell.is_connected and not other.machine.shell.is_local]
 
     async def _take_batch(self, holder: _Holder, sources: list[_Holder]) -> None:
+        """Get a machine some files that it lacks: from a peer that has them, or else by an upload from here.
+
+        It waits instead if a peer that is worth waiting for is receiving all of them.
+        """
         for source in sources:
             available = holder.lacks & source.has
             if available:
@@ -138,6 +142,7 @@ class DataDistribution:
         self._note_arrival(holder, names)
 
     async def _pull(self, holder: _Holder, source: _Holder, names: list[str]) -> None:
+        """Let `holder` fetch these files from `source`. A source that delivers none of them is not tried again."""
         server = await self._connect(holder, source)
         if server is None:
             return

@@ -21,6 +21,7 @@ from anabranch.launch.ssh.remote.folder import ancestry
 def proposal_lines(
     root: Path, machines: Collection[str], paths: Collection[NamedPath], variables: Collection[str]
 ) -> list[str]:
+    """Return the lines that show the user the proposed inputs, variables and outputs, before the approval."""
     sections = {
         f"the script seems to need these too. They would go to {', '.join(machines)}, and what it adds to them would "
         "come back:": [

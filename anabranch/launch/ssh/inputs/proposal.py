@@ -144,6 +144,7 @@ class _Search:
         self._queued: set[str] = set()
 
     def run(self, words: list[str]) -> None:
+        """Search the command's words, the variables that it may read, and every settings file that turns up."""
         scripts = [word for word in words if word.endswith((".py", *WRAPPERS))]
         text = "\n".join([" ".join(words), *(settings_text.read(os.path.join(self._start, one)) for one in scripts)])
         self._take_tool(tool_settings.of_command(text))
@@ -180,6 +181,7 @@ class _Search:
             self.inputs.variables.append(name)
 
     def _read(self, path: str, is_certain: bool) -> None:
+        """Propose the paths and variables that one settings file or script names."""
         values, is_cut = settings_text.values_of(path)
         if path.lower().endswith(LISTS):  # Their other values are data.
             values = [value._replace(key="") for value in values if value.text.startswith(("/", "~/", "./", "../"))]
@@ -251,6 +253,7 @@ class _Search:
         return any(is_key(above) for above in (Path(path), *Path(path).parents) if not root.is_relative_to(above))
 
     def _add(self, path: str, key: str, value: Value, source: _Source, *, is_output: bool) -> None:
+        """Propose a path. An input also brings its folder of labels, and may be a further settings file."""
         if Path(path) in self._folders.upward:
             return
         spelling: Spelling = "absolute" if value.text.startswith("/") else "relative"

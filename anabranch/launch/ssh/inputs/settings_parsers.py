@@ -8,10 +8,9 @@ import csv
 import io
 import json
 import re
+import tomllib
 import warnings
 from collections.abc import Callable, Iterator
-
-from anabranch._util.compat import tomllib
 
 #: What the parsers raise for a file that is not well-formed. Python's raises the last two if it is nested deeply.
 ERRORS = (ValueError, SyntaxError, configparser.Error, csv.Error, RecursionError, MemoryError)
@@ -65,6 +64,7 @@ def _python(text: str) -> Entries:
 
 
 def _strings(node: ast.AST, key: str) -> Entries:
+    """Yield the strings in a piece of Python code, each with the name of its variable, key or argument."""
     match node:
         case ast.Expr(value=ast.Constant()):  # a docstring
             return

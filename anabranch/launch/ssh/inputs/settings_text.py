@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import yaml
 
+from anabranch._util.text import unicode_encoding
 from anabranch.launch.ssh.inputs import settings_parsers
 
 MAX_READ_BYTES = 1 << 20
@@ -57,7 +58,7 @@ def read(path: str) -> str:
         if os.path.isfile(path):  # A pipe would block.
             with open(path, "rb") as file:
                 data = file.read(MAX_READ_BYTES)
-            encoding = json.detect_encoding(data)
+            encoding = unicode_encoding(data)
             text = data.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "replace")
             if len(data) == MAX_READ_BYTES:  # A path that is cut short would name a folder above it.
                 text = text[: max(text.rfind("\n"), text.rfind(","), 0)]
@@ -170,6 +171,7 @@ def _readings(text: str) -> list[str]:
 
 
 def _searched_values(text: str, name: str) -> Iterator[Value]:
+    """Yield the values that a tolerant search finds in a text. `name` is the file's name or suffix."""
     is_python = name.endswith(".py")
     is_code = is_python or name.endswith(WRAPPERS)
     key = ""

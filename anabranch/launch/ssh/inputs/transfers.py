@@ -37,7 +37,7 @@ def stream_of(launch: LaunchContext, names: Iterable[str], bases: Bases) -> Iter
                 if len(piece) >= PIECE_BYTES:
                     yield bytes(piece)
                     piece.clear()
-        except (FileNotFoundError, EOFError):
+        except FileNotFoundError, EOFError:
             raise _changed(name) from None
         except OSError as error:
             raise MachineFailed(f"{name} cannot be read on this machine ({error.strerror})") from None
@@ -45,6 +45,7 @@ def stream_of(launch: LaunchContext, names: Iterable[str], bases: Bases) -> Iter
 
 
 def _file_in_stream(launch: LaunchContext, name: str, bases: Bases) -> Iterator[bytes]:
+    """Yield one file's header and content, without the beginning that the machine already has."""
     sent = launch.project.files[name]
     source = _source_of(launch, name)
     basis, offset, digest = bases.get(name, ("", 0, ""))

@@ -74,6 +74,7 @@ class InputWatcher:
                     self._judge(findings)
 
     async def check_exit(self, end: ProcessExit) -> None:
+        """Check an ended script's inputs, and decide whether it must start again with earlier outputs."""
         findings = await check.look(self._launch, self._machine, self._worker, self._offset)
         has_failed = bool(end.status) and not end.was_stopped
         may_travel = set(findings.placeholders).isdisjoint(self._launch.project.name_only)

@@ -161,7 +161,7 @@ class Installer:
             )
         except ConnectionLost:
             raise
-        except (MachineFailed, ValueError):
+        except MachineFailed, ValueError:
             remedy = "check --python" if typed else "delete that environment"
             raise MachineFailed(f"{typed or python} is not a Python that runs there: {remedy}") from None
         if found.version < OLDEST_PYTHON:
@@ -305,6 +305,7 @@ class Installer:
 
 
 def _short_reason(error: MachineFailed) -> str:
+    """Return the one error in uv's output that the user needs to see."""
     reason = foreign_output.last_uv_error(error.details)
     if reason is None or error.is_disk_full:
         reason = str(error)

@@ -47,6 +47,7 @@ def paths_for(command: Sequence[str], notify: Callable[[str], None]) -> tuple[st
 
 
 def _install(environment: PythonEnvironment, notify: Callable[[str], None]) -> tuple[str, ...]:
+    """Return the folders that give an environment Anabranch and the packages that it lacks, and make them once."""
     source = _ensure_folder(f"anabranch-{release.digest()}", release.copy)
     requirements = release.requirements()
     if not environment.lacks(requirements):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch._util.loops import run_beside
 from anabranch._util.values import duration_text
@@ -25,8 +25,6 @@ from anabranch.launch.ssh.launch_folder import DEFAULT_REMOTE_DIR
 from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.environment import Installation, Installer
 from anabranch.launch.ssh.remote import folder, store
-
-T = TypeVar("T")
 
 FIRST_RETRY_S = 0.5
 MAX_RETRY_S = 10.0
@@ -69,6 +67,7 @@ class Machine:
         self._failure: MachineFailed | None = None  # which the other workers of the machine need not repeat
 
     def notify(self, text: str, worker: str = "") -> None:
+        """Show the user a message about this machine, or about one of its workers."""
         self._launch.screen.notify(f"{worker or self.name}: {text}")
 
     def holding(self, kind: HoldingKind, own_folder: str) -> MachineHolding:
@@ -76,6 +75,7 @@ class Machine:
         return MachineHolding(kind=kind, machine=self.name, address=self.address, folder=own_folder)
 
     def worker_path(self, worker: str) -> str:
+        """Return a worker's own folder on this machine."""
         return f"{self.info.folder}/projects/{self._launch.record.place}/{worker}"
 
     @property
@@ -114,7 +114,7 @@ class Machine:
             if installs and self._installed_on != self.connection_count:
                 await self._install()
 
-    async def persist(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def persist[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Do some work, again after each lost connection. Raises `MachineFailed` once the machine `is_absent`."""
 
         async def repeat() -> T:
@@ -133,6 +133,7 @@ class Machine:
         return await run_beside(repeat(), watch(), f"work on {self.name}")
 
     async def _connect_patiently(self) -> None:
+        """Connect, and retry for up to --wait-s while the launch is waiting for this machine."""
         left_s = self._launch.record.wait_s
         if self._is_awaited() and left_s and not self._absent_s:
             self.notify(
@@ -243,6 +244,7 @@ class Machine:
             self.info = replace(self.info, busy_gpus=gpus.busy(list(filter(None, rows)), self.info.gpus))
 
     def store_log(self, text: str, kind: str = "install") -> Path:
+        """Keep the output of a failed command in the launch's folder, and return the path to show."""
         log = self._launch.folder.log(f"{self.name}.{kind}")
         log.write_text(self._launch.hide_secrets(text))
         return self._launch.folder.shown(log)

@@ -14,7 +14,7 @@ from anabranch.launch.ssh.remote.gpu_probe import Backend
 MIN_FREE_BYTES = 100e6  # for Anabranch, uv and the logs
 MAX_ADDRESSES = 8
 
-# The folder itself may be the user's, with other things in it. Earlier releases have left ours within it readable.
+# The folder itself may be the user's, with other things in it. Only our folders within it become private.
 _BEFORE_LOGIN = """
 (umask 077; mkdir -p FOLDER/installed FOLDER/projects) && cd FOLDER || exit 1
 (umask 077; mkdir -p store .cache; chmod go-rwx installed projects store .cache) 2>/dev/null

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from anabranch._util import compat
 from anabranch._util.loops import end_tasks
 from anabranch.launch.ssh.connection.subprocesses import parse_report, sending_at_death, write
 from anabranch.launch.ssh.context import LaunchContext
@@ -65,6 +64,7 @@ class FailureCounter:
         self._began = time.monotonic()
 
     def add_failure(self) -> None:
+        """Count the failure of the current attempt. One that has run for `HEALTHY_S` resets the count first."""
         if time.monotonic() - self._began > HEALTHY_S:
             self.count = 0
         self.count += 1
@@ -178,5 +178,5 @@ class RemoteProcess:
                 await asyncio.sleep(HEARTBEAT_INTERVAL_S)
             else:
                 with suppress(TimeoutError):  # A request to stop ends the pause.
-                    async with compat.timeout(HEARTBEAT_INTERVAL_S):
+                    async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
                         await self._stopping.wait()

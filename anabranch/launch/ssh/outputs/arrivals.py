@@ -73,6 +73,7 @@ class FileVersion(BaseModel):
 
 
 def versions_of(worker: str, described: Mapping[str, dict[str, Any]]) -> dict[str, FileVersion]:
+    """Turn a machine's descriptions of a worker's files into versions, whose times are by this machine's clock."""
     now = time.time()
     files = {name: WrittenFile(**fields) for name, fields in described.items()}
     return {
@@ -102,16 +103,11 @@ class ArrivalRecord(BaseModel):
 
     @classmethod
     def read(cls, launch_folder: LaunchFolder) -> ArrivalRecord:
-        """A file of which nothing is known, as from an earlier release, has an origin of its own."""
+        """Return the launch's record, which is empty before any file has arrived."""
         arrivals = cls()
         with suppress(OSError, ValueError, ValidationError):
             arrivals = cls.model_validate(json.loads((launch_folder.path / _FILE).read_bytes()))
-        for name, (size, mtime_ns, _) in launch_folder.delivered().items():
-            if name not in arrivals.versions:
-                arrivals.versions[name] = FileVersion(
-                    worker="earlier", file=WrittenFile(size, mtime_ns, 0.0, mtime_ns)
-                )
-        return arrivals
+        return migrate(arrivals, launch_folder)
 
     def store(self, launch_folder: LaunchFolder) -> None:
         content = {"format": self.format} | self.model_dump(exclude_defaults=True)
@@ -125,7 +121,16 @@ class ArrivalRecord(BaseModel):
         return f"others/{origin.worker}" + (f"-start{index + 1}" if index else "")
 
 
+def migrate(arrivals: ArrivalRecord, launch_folder: LaunchFolder) -> ArrivalRecord:
+    """Add the files that only `delivered.json` lists. Their worker is unknown, so they get an origin of their own."""
+    for name, (size, mtime_ns, _) in launch_folder.delivered().items():
+        if name not in arrivals.versions:
+            arrivals.versions[name] = FileVersion(worker="earlier", file=WrittenFile(size, mtime_ns, 0.0, mtime_ns))
+    return arrivals
+
+
 def at_home(launch_folder: LaunchFolder, names: Iterable[str] | None = None) -> dict[str, FileVersion]:
+    """Return the versions of the files that are still as this launch has delivered them."""
     versions = ArrivalRecord.read(launch_folder).versions
     return {name: versions[name] for name in launch_folder.untouched(versions if names is None else names)}
 
@@ -157,6 +162,7 @@ def choose(home: Mapping[str, FileVersion], offered: Mapping[str, FileVersion], 
 
 
 def note_delivered(launch_folder: LaunchFolder, names: Iterable[str]) -> None:
+    """Record that these files have reached the project, for this launch and for later ones."""
     present = [name for name in names if os.path.lexists(launch_folder.root / name)]
     if present:
         launch_folder.add_delivered(present)

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Iterable
 from shlex import quote
 
-from anabranch._util import compat
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh import ownership
 from anabranch.launch.ssh.context import LaunchContext
@@ -99,12 +98,13 @@ async def _other_use(launch: LaunchContext, machine: Machine, others: _Launches)
 
 
 async def _run_on(launch: LaunchContext, machine: Machine, status: int) -> bool:
+    """Run the command on one machine, and return whether it has succeeded. A lost connection counts as success."""
     command = quote(launch.record.at_end)
     # The command outlives the connection, which it may well end itself.
     script = f"cd; trap '' HUP PIPE; LAUNCH_STATUS={status} $(command -v bash || echo sh) -c {command} >&2"
     outcome = "has run"
     try:
-        async with compat.timeout(TIMEOUT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await machine.shell.run(script, b"")
     except ConnectionLost:
         outcome = "has begun, and the connection has ended"

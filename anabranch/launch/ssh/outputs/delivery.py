@@ -77,6 +77,10 @@ class Delivery:
                 version.digest = digest_of(path, path.stat().st_size)
 
     def _sort(self, names: list[str], home: Mapping[str, FileVersion]) -> None:
+        """Sort the files into `unchanged`, `held_back` and `moved`.
+
+        A file that the user has edited is held back. If it has weights, so is the rest of its checkpoint.
+        """
         changed = set()
         rest = []
         for name in names:
@@ -100,6 +104,7 @@ class Delivery:
     def _move_for(
         self, name: str, here: FileVersion | None, record: ArrivalRecord, occasion: Occasion, is_placeholder: bool
     ) -> swap.Move:
+        """Plan the move of one file, and decide where the file that it replaces is kept."""
         version = self._offered[name]
         target = self._folder.root / name
         if not os.path.lexists(target):

@@ -67,6 +67,7 @@ class Mirror:
         self._shown_messages: set[str] = set()
 
     async def run(self, current_workers: Callable[[], list[RemoteWorker]]) -> None:
+        """Fetch new files in rounds, whose interval grows with the job's age, until cancelled."""
         began = time.monotonic()
         while True:
             await asyncio.sleep(min(max(MIN_INTERVAL_S, (time.monotonic() - began) / 100), MAX_INTERVAL_S))
@@ -283,7 +284,7 @@ def _candidates(training: list[RemoteWorker], current: RemoteWorker | None) -> l
 async def _opened_group(
     worker: RemoteWorker, request: Mapping[str, Any]
 ) -> AsyncIterator[tuple[dict[str, Any], _Read]]:
-    """Yield the answer of `Parcel.pack`, and a function that reads its bytes."""
+    """Yield the answer of `Transfer.pack`, and a function that reads its bytes."""
     machine = worker.machine
     async with machine.shell.start(f"{machine.installation.command(finished_files.__name__)} send") as process:
 

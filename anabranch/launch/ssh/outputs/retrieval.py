@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from shlex import quote
 
-from anabranch._util import compat
 from anabranch._util.values import list_some, size_text
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.hook import marks
@@ -125,7 +124,7 @@ class Retrieval:
         if machine is not None and machine.shell.is_connected and not self._launch.held("host"):
             run = f"{machine.worker_path(self._record.host_folder)}/{host_files.run_name(self._record.id)}"
             with suppress(MachineFailed, TimeoutError):  # The next launch there deletes it otherwise.
-                async with compat.timeout(CLEANUP_TIMEOUT_S):
+                async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                     await machine.shell.run(f"rm -rf {quote(run)}")
 
     # --- the workers' files -------------------------------------------------------------------------------
@@ -235,6 +234,7 @@ class Retrieval:
         return placing.held_back
 
     async def _deliver_results(self, holding: MachineHolding, found: Inventory) -> bool:
+        """Deliver the results, and mark the launch as finished. Return False if they cannot be fetched."""
         offered = self._select(holding, found, is_final=True)
         await self._fetch_originals(holding, offered)
         choice = await self._fetch_absent(holding, offered, is_final=True)
@@ -380,6 +380,7 @@ class Retrieval:
         return found
 
     async def _fetch_files(self, holding: MachineHolding, sizes: Mapping[str, int]) -> bool:
+        """Copy these files from a worker's machine to the incoming folders, and return whether that has succeeded."""
         machine = self._machine_of(holding, waits=True)
 
         async def fetch() -> None:

@@ -127,6 +127,7 @@ def _dispose(launch_folder: LaunchFolder, moves: list[Move]) -> None:
 
 
 def _record(launch_folder: LaunchFolder, moves: list[Move]) -> None:
+    """Record the moved files as delivered, apart from any that were edited since."""
     decided_ns = (launch_folder.path / _FILE).stat().st_mtime_ns
     record = ArrivalRecord.read(launch_folder)
     names = []

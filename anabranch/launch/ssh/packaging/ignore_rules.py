@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import unicodedata
 from collections.abc import Collection
@@ -12,12 +11,15 @@ from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
+from anabranch._util.text import unicode_encoding
 from anabranch.errors import UsageError
 from anabranch.launch.ssh.packaging import repository
 from anabranch.launch.ssh.packaging.repository import Repository
 
 
 class _GitignoreFile(NamedTuple):
+    """The rules of one ignore file that we apply ourselves, without git."""
+
     folder: Path  # to which it applies
     rules: GitIgnoreSpec
     ignores_case: bool
@@ -122,7 +124,7 @@ def _read(folder: Path, file: Path, *, is_read_by_git: bool) -> _RuleFiles:
         data = file.read_bytes()
     except OSError:
         return ()
-    encoding = json.detect_encoding(data)
+    encoding = unicode_encoding(data)
     has_bare_returns = b"\r" in data.replace(b"\r\n", b"")
     if is_read_by_git and encoding.startswith("utf-8") and not has_bare_returns:
         return ()

@@ -66,6 +66,7 @@ class PythonEnvironment(BaseModel):
     has_headers: bool = True
 
     def versions(self) -> dict[str, str]:
+        """Return the version of each package, by its normalized name."""
         versions: dict[str, str] = {}
         for name, (version, _) in self.packages.items():  # Of two spellings, the first on the path is imported.
             versions.setdefault(canonicalize_name(name), version)

@@ -144,6 +144,7 @@ class _Choice:
         self._pyproject = self._folder / "pyproject.toml"
 
     def make(self) -> None:
+        """Fill in the packages from `uv.lock`, a requirements file, `pyproject.toml` or the local environment."""
         named = self._options.file
         lock = None
         if Path(named).name in ("", "uv.lock") and (self._folder / "uv.lock").is_file():
@@ -233,6 +234,7 @@ class _Choice:
             self._packages.paths.append(os.path.relpath(code, self._root))
 
     def _from_local(self, listed: Requirements) -> None:
+        """Ask for the locally installed versions, and for the `listed` packages that only other platforms need."""
         if "torch" not in self._pins:
             raise UsageError(f"{self._local_env.python} has no torch, and the project lists no packages. {_REMEDY}")
         # The file may list packages for other platforms only, such as bitsandbytes for Linux.

@@ -80,6 +80,7 @@ class Project(BaseModel):
         return {name: self.files[name] for name in names}
 
     def size(self, names: Collection[str]) -> int:
+        """Return the total bytes of the named files."""
         return sum(self.files[name][0] for name in names)
 
     @property
@@ -145,6 +146,7 @@ class Project(BaseModel):
         return os.path.relpath(f"/{name}", f"/{self.subfolder}") + ending
 
     def outside_outputs_from_top(self) -> list[str]:
+        """Return `outside_outputs` as they are seen from the project's top."""
         return [path if path.startswith("~") else os.path.join(self.subfolder, path) for path in self.outside_outputs]
 
     def _list(self, names: Sequence[str], limit: int = 5) -> str:

@@ -33,6 +33,7 @@ class ProjectFolders:
         return Path(os.path.normpath(self.start / path))
 
     def contains(self, path: str) -> bool:
+        """Whether a path that the user has typed lies within the project."""
         return not path.startswith("~") and self.absolute(path).is_relative_to(self.root)
 
 

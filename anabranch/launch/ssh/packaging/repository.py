@@ -35,6 +35,7 @@ def is_top(folder: Path) -> bool:
 
 
 def top_of(folder: Path) -> Path | None:
+    """Return the top of the innermost repository that contains the folder."""
     return next(filter(is_top, (folder, *folder.parents)), None)
 
 
@@ -104,6 +105,7 @@ class Repository:
         return [bool(pattern) and not pattern.startswith(b"!") for pattern in patterns]
 
     def _pipes(self) -> tuple[IO[bytes], IO[bytes]]:
+        """Return the input and output of `git check-ignore`, which the first call starts."""
         if self._process is None:
             self._output("rev-parse", "--git-dir")  # It reports why git cannot work here.
             self._process = subprocess.Popen(

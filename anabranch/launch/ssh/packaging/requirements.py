@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import re
+import tomllib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,7 +11,7 @@ from typing import Any
 
 from packaging.utils import canonicalize_name
 
-from anabranch._util.compat import tomllib
+from anabranch._util.text import unicode_encoding
 from anabranch.errors import UsageError
 
 _INCLUDED = re.compile(r"(-r|--requirement|-c|--constraint)[ =]*(\S+)")
@@ -35,7 +35,7 @@ def text_of(file: Path) -> str:
     """Read a file of packages. Raises `UsageError` unless it is text."""
     try:
         data = file.read_bytes()
-        text = data.decode(json.detect_encoding(data))  # PowerShell writes the output of `pip freeze` as UTF-16.
+        text = data.decode(unicode_encoding(data))  # PowerShell writes the output of `pip freeze` as UTF-16.
     except (OSError, UnicodeError) as error:
         raise UsageError(f"{file} cannot be read ({error}): choose another file with --packages") from None
     if "\0" in text:
@@ -55,6 +55,7 @@ def table_of(file: Path) -> dict[str, Any]:
 
 
 def read(file: Path) -> Requirements:
+    """Sort the lines of a requirements file, and of those that it includes, by their kind."""
     found = Requirements()
     for line, is_limit in _lines(file, (), is_limit=False):
         editable = _EDITABLE.match(line)
@@ -96,6 +97,7 @@ def extras_of_the_project(line: str) -> list[str] | None:
 
 
 def of_pyproject(file: Path, extras: Sequence[str], groups: Sequence[str]) -> Requirements:
+    """Return a project's dependencies, with those of these extras and dependency groups."""
     table = table_of(file)
     project = table.get("project", {})
     found = Requirements(packages=list(project.get("dependencies", ())), options=indexes_in(table))

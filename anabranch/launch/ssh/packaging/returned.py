@@ -27,6 +27,7 @@ def read(root: Path) -> dict[str, list[int]]:
 
 
 def add(root: Path, names: Iterable[str]) -> None:
+    """Record that these files have just arrived."""
     ours = RunDirectory(root / OURS)
     stamps = {name: stamp((root / name).lstat()) for name in names}
     with locks.held(ours.path / "lock"):

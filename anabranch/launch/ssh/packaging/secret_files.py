@@ -153,6 +153,7 @@ class SecretSearch:
         return found
 
     def remember(self) -> None:
+        """Store which folders had no secret, for the project's next launch."""
         if self._clean and self._clean != self._earlier:
             with suppress(UsageError, OSError):
                 (user_state.folder("searched") / self._record).write_text("\n".join(self._clean))

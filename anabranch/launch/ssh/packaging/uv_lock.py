@@ -44,6 +44,7 @@ class UvLock:
         return any(package.get("name") == "torch" for package in self._packages)
 
     def is_installed_in(self, local_env: PythonEnvironment) -> bool:
+        """Whether the environment has the project's direct dependencies."""
         return _are_installed(self._project.get("dependencies", ()), local_env)
 
     def check(self, option: str, names: Sequence[str], available: Mapping[str, Any]) -> list[str]:

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from anabranch.errors import UsageError
 from anabranch.hook.machine_paths import is_machines_variable
 from anabranch.hook.options import VARIABLE
-from anabranch.identity.machine import is_local, names_the_machine
+from anabranch.inspection.machine import is_local, names_the_machine
 from anabranch.queue.client.url import URL_VARIABLE
 
 _SECRET = re.compile("TOKEN(?!IZER|S)|SECRET|PASS(?!ES)|CREDENTIAL|AUTH(?!OR)|(^|_)KEY|APIKEY", re.IGNORECASE)
@@ -113,6 +113,7 @@ def service_settings(start: Path) -> dict[str, str]:
 
 
 def service_logins() -> list[str]:
+    """Return the names of the secrets that this machine has for the hub and the trackers."""
     names = {name for name, value in _of_services().items() if is_secret(name, value)}
     return sorted(names | {name for name in ("HF_TOKEN", "WANDB_API_KEY") if value_of(name)})
 
@@ -186,7 +187,7 @@ def _stored_wandb_settings(start: Path) -> dict[str, str]:
     for file in _wandb_settings_files(start, os.environ):
         try:
             parser.read(file, encoding="utf-8-sig")
-        except (configparser.Error, UnicodeError):
+        except configparser.Error, UnicodeError:
             raise UsageError(f"{file} cannot be read, and it may keep W&B offline: correct or delete it") from None
     if parser.has_section("default"):
         stored = dict(parser.items("default"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
@@ -11,7 +12,6 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
-from anabranch._util.compat import tomllib
 from anabranch._version import OLDEST_PYTHON, OLDEST_TORCH
 from anabranch.errors import UsageError
 from anabranch.frontends.trainers.supported import SUPPORTED

@@ -122,6 +122,7 @@ class Walk:
         return str(path).removeprefix(f"{self._root}/")
 
     def _take(self, path: Path, *, is_within_ignored: bool, is_named: bool, is_sent: bool) -> None:
+        """Decide whether one path travels, enter it if it is a folder, and list it in the project accordingly."""
         project = self._project
         name = self._name_of(path)
         is_folder = os.path.isdir(path)
@@ -155,6 +156,7 @@ class Walk:
             project.named.append(name)
 
     def _take_files(self, folder: Path, names: list[str], *, may_be_secret: bool = False) -> None:
+        """List these files of one folder for sending, apart from unreadable ones and those that hold a secret."""
         project = self._project
         prefix = f"{folder}/"
         shown = prefix.removeprefix(f"{self._root}/")
@@ -190,6 +192,7 @@ class Walk:
         return is_sent or (is_named and link.resolve().is_relative_to(self._root) and not is_key(link.resolve()))
 
     def _link(self, path: Path, name: str, *, is_named: bool) -> None:
+        """List a link that travels as a link, and note its target if that is not sent."""
         project = self._project
         target = Path(os.path.realpath(path))
         project.files[name] = stamp(path.lstat())
@@ -206,6 +209,7 @@ class Walk:
 
 
 def _leads_to_a_key(path: Path) -> bool:
+    """Whether the path is a link to a key, or into a folder of keys."""
     if not os.path.islink(path):
         return False
     target = Path(os.path.realpath(path))

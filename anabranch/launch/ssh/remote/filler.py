@@ -38,6 +38,7 @@ class Echoes:
         self._arrivals: list[tuple[float, int]] = []
 
     def add(self, seconds: float, count: int) -> None:
+        """Record that `count` bytes have come back, so many `seconds` into the measurement."""
         if not self._arrivals:  # The first echo takes one round trip.
             self.end_s = min(self.end_s, max(SHORTEST_S, _ROUND_TRIPS * seconds))
         self._arrivals.append((seconds, count))
@@ -73,6 +74,7 @@ def echo_rate(connection: socket.socket, longest_s: float) -> float:
 
 
 def _serve(connection: socket.socket, token: str, turn: threading.Lock, seen: set[str], hurry_at: float) -> None:
+    """Measure the link to the machine that has connected, if it has the token, and report its rate."""
     with connection, suppress(OSError, ValueError):
         connection.settimeout(_ANSWER_S)
         given, name = connection.recv(256).decode().split()

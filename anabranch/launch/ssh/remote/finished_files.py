@@ -63,7 +63,7 @@ class _Span(NamedTuple):
     version: list[int] | None = None  # that the file must still have
 
 
-class Parcel:
+class Transfer:
     """A group of a script's output files that is being sent to the launcher. They stay open until `stack` closes."""
 
     def __init__(self, place: str, stack: ExitStack) -> None:
@@ -170,11 +170,11 @@ def _current_group(files: dict[str, WrittenFile], wanted: dict[str, list[Any]]) 
 def send(place: str, wanted: dict[str, list[Any]], copies: bool) -> None:
     """Answer each line with so many further bytes of the group. The launcher thereby sets the pace."""
     with ExitStack() as stack, suppress(EOFError):
-        parcel = Parcel(place, stack)
-        report(**parcel.pack(wanted, copies=copies))
+        transfer = Transfer(place, stack)
+        report(**transfer.pack(wanted, copies=copies))
         for line in sys.stdin:
             signal.alarm(SILENT_S)
-            sys.stdout.buffer.write(parcel.read(int(line)))
+            sys.stdout.buffer.write(transfer.read(int(line)))
             sys.stdout.buffer.flush()
 
 

@@ -86,6 +86,7 @@ def read_state(folder: Path) -> dict[str, Any]:
 
 
 def changed_files(layout: FileLayout, state: dict[str, Any]) -> dict[str, os.stat_result]:
+    """Return the files that are new or have changed since the baseline."""
     baseline = manifest.read_data(os.path.dirname(layout.tree)) if state["data"] else {}
     baseline |= {name: arrived for name, (_, arrived) in state["files"].items()} | state["baseline"]
     return {name: status for name, status in layout.files().items() if not is_unchanged(status, baseline.get(name))}
@@ -169,7 +170,7 @@ def _end_earlier_launch(place: str) -> None:
 
 
 def _lay_out(place: str, project: dict[str, Any]) -> FileLayout:
-    """Make the project's folder in the tree. The files of an earlier release or of a renamed project move there."""
+    """Make the project's folder in the tree. Files that lie elsewhere, as after a renaming, move there."""
     fields = {name: project[name] for name in ("root", "home", "outside", "needed", "compared", "variables")}
     layout = FileLayout(f"{place}/{TREE}", **fields)
     layout.shown = FileLayout.read(place).shown  # The links of an earlier start must not be forgotten.

@@ -41,6 +41,7 @@ def is_control_socket_gone(errors: str) -> bool:
 
 
 def is_disk_full(errors: str) -> bool:
+    """Whether a command has failed because the disk or its quota is full."""
     return "No space left on device" in errors or "quota exceeded" in errors
 
 
@@ -107,6 +108,7 @@ def running_bar(drawn: str, *, ends_line: bool) -> str:
 
 
 def traceback_starts(lines: list[str]) -> list[int]:
+    """Return the indexes of the lines with which a traceback begins."""
     return [index for index, line in enumerate(lines) if _TRACEBACK in line]
 
 

@@ -23,6 +23,7 @@ LENGTH_BYTES = 4  # of the number before each piece
 
 
 def run_name(launch: str) -> str:
+    """Return the name of a launch's run directory within the host's own folder."""
     return f"run-{launch}"
 
 

@@ -14,6 +14,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -30,8 +31,6 @@ import importlib.metadata, json
 print(json.dumps([(one.name or "", one.version or "") for one in importlib.metadata.distributions()]))
 """
 # uv compiles all modules in parallel. With few cores, Python is sooner done with only those that the script imports.
-# Python 3.10 has no TOML parser, but uv begins each package of a lock with these lines. A local version is left out.
-_LOCKED = re.compile(r'^\[\[package\]\]\s+name = "([^"]+)"\s+version = "([^"+]+)', re.MULTILINE)
 _COMPILE = ["--compile-bytecode"] if (os.cpu_count() or 1) >= 8 else []
 _MAIN_INDEX = ("-i", "--index-url")
 
@@ -79,9 +78,13 @@ class Uv:
             environment = environment | {"UV_DEFAULT_INDEX": self._main_index()}
         lines = []
         with subprocess.Popen(
-            [self._program, "--color=never", *words], env=environment, stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE, text=True, errors="replace",
-        ) as process:  # fmt: skip
+            [self._program, "--color=never", *words],
+            env=environment,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+        ) as process:
             for line in process.stderr or ():
                 lines.append(line)
                 if shows:
@@ -99,6 +102,7 @@ class Uv:
         return os.path.expandvars(re.sub(r"^(-i|--index-url)[ =]*", "", lines[-1]).strip("\"'"))
 
     def file(self, lines: Sequence[str]) -> str:
+        """Write a requirements file, and return its name."""
         name = f"{next(self._numbers)}.txt"
         Path(name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         return name
@@ -157,7 +161,8 @@ class EnvironmentBuilder:
 
     def _beyond_lock(self, pins: list[str]) -> list[str]:
         """A version that the lock has for another platform is not forced on this one."""
-        locked = {f"{name}=={version}" for name, version in _LOCKED.findall(self._request["files"]["uv.lock"])}
+        packages = tomllib.loads(self._request["files"]["uv.lock"]).get("package", [])
+        locked = {f"{one['name']}=={one['version'].partition('+')[0]}" for one in packages if "version" in one}
         installed = _installed()
         acceptable = locked | {f"{name}=={version}" for name, version in installed.items()}
         remaining = []
@@ -221,7 +226,7 @@ class EnvironmentBuilder:
             try:
                 output = subprocess.check_output(command, env=variables, stderr=subprocess.DEVNULL, timeout=PROBE_S)
                 return not json.loads(output.splitlines()[-1])["problem"]
-            except (subprocess.SubprocessError, ValueError):  # A build for another GPU can crash or hang.
+            except subprocess.SubprocessError, ValueError:  # A build for another GPU can crash or hang.
                 return False
 
     def _with_torch(self, wanted: list[str], asked: list[str], available: list[str]) -> list[str]:
@@ -254,6 +259,7 @@ class EnvironmentBuilder:
         return self._uv.pip("install", lines, *options, shows=True, **variables)
 
     def _install_in_stages(self, wanted: list[str]) -> None:
+        """Install a pinned torch first, then the packages that have wheels, and then build the others one by one."""
         torch = [line for line in wanted if name_of(line) == "torch"]
         if self._request["follows_local"] and torch and self._install(torch):  # What it brings needs no search.
             present = {f"{name}=={version}" for name, version in _installed().items()}

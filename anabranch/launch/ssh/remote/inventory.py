@@ -110,6 +110,7 @@ def _without_downloads(files: Mapping[str, os.stat_result], joined_at: float) ->
 
 
 def sizes(paths: list[str]) -> dict[str, int]:
+    """Return the sizes of the files that still exist."""
     found = {}
     for path in paths:
         with suppress(FileNotFoundError, NotADirectoryError):

@@ -70,6 +70,7 @@ def end_previous(place: str) -> None:
 
 
 def is_running(place: str) -> bool:
+    """Whether a keeper accepts connections in this folder."""
     connection = _connect_in(place)
     if connection is not None:
         connection.close()

@@ -36,6 +36,7 @@ def owner_of(path: str | Path) -> str:
 
 
 def other_workers(place: str) -> Iterator[str]:
+    """Yield the folders of all other workers that use this one's store."""
     for tree in Path(place).parents[2].glob(f"*/*/*/{TREE}") if _IN_A_TREE.match(f"{place}/{TREE}/") else ():
         if str(tree.parent) != place:
             yield str(tree.parent)

@@ -21,6 +21,7 @@ _DATA = "manifest-data"
 
 
 def pack(stamps: dict[str, list[int]]) -> str:
+    """Compress the stamps of the data files into a text."""
     return base64.b64encode(zlib.compress(json.dumps(stamps).encode(), 1)).decode()
 
 
@@ -52,6 +53,7 @@ def read(place: str, *, with_data: bool = True) -> dict[str, Any]:
 
 
 def read_data(place: str) -> dict[str, list[int]]:
+    """Return the stamps of the data files, as `pack` has stored them."""
     return dict(json.loads(zlib.decompress(base64.b64decode(Path(place, _DATA).read_bytes()))))
 
 

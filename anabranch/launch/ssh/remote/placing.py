@@ -12,7 +12,6 @@ script's notes, and stops the launch (`inputs/check.py`).
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
@@ -21,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.text import unicode_encoding
 from anabranch.hook.file_layout import FileLayout, is_within
 from anabranch.launch.ssh.remote import links, view
 
@@ -50,6 +50,7 @@ def arrange(place: str, layout: FileLayout, project: dict[str, Any]) -> dict[str
 
 
 def _replacements(layout: FileLayout, project: dict[str, Any], linked: set[str]) -> dict[str, str]:
+    """Map each spelling of a path that does not work on this machine to its place in the worker's tree."""
     unseen = [path for path in (layout.root, *layout.outside) if not (layout.has_view and path in layout.shown)]
     replacements = {f"{path}/": f"{layout.tree}{path}/" for path in unseen if path not in (layout.root, *linked)}
     for text, path in project["spellings"].items():
@@ -117,7 +118,7 @@ def rewrite(path: str, replacements: Mapping[str, str]) -> bool:
     if not replacements or file.is_symlink() or not file.is_file() or file.stat().st_size > MAX_REWRITTEN_BYTES:
         return False
     data = file.read_bytes()
-    encoding = json.detect_encoding(data)
+    encoding = unicode_encoding(data)
     try:
         text = data.decode(encoding, "surrogateescape")
     except UnicodeError:

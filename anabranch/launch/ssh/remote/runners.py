@@ -52,6 +52,7 @@ class ToolRun:
 
     @property
     def folder(self) -> str:
+        """The folder in which the tool starts the program."""
         names = ["--directory", "--cwd"]
         if os.path.basename(self.tool[0]) == "poetry":
             names.append("-C")

@@ -91,6 +91,7 @@ def look(place: str, offset: int, store: str = "") -> dict[str, Any]:
 
 
 def _describe(layout: FileLayout, kind: str, path: str, began_ns: int, joined_at: float) -> dict[str, Any]:
+    """Return what this machine has at one sought path, and whether that was sent or is new."""
     actual = on_disk(layout, path)
     is_sent = is_within(os.path.realpath(actual), [layout.tree + own for own in (layout.root, *layout.outside)])
     is_sent = is_sent or (not layout.has_view and is_within(path, layout.shown))
@@ -153,6 +154,7 @@ def files_below(path: str, suffix: str = "", above: tuple[str, ...] = ()) -> Ite
 
 
 def copies(paths: list[str]) -> dict[str, dict[str, Any]]:
+    """List the files below each of these paths at which the machine has data of its own."""
     found = {}
     for path in paths:
         actual = os.path.expanduser(path)
@@ -162,6 +164,7 @@ def copies(paths: list[str]) -> dict[str, dict[str, Any]]:
 
 
 def digests(sizes: dict[str, int]) -> list[str]:
+    """Return the digest of each file, given its path and its size."""
     return [digest_of(path, size) for path, size in sizes.items()]
 
 

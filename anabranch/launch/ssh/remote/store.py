@@ -76,7 +76,7 @@ def digest_of(path: str | os.PathLike[str], length: int) -> str:
         with open(path, "rb") as file:
             for piece in pieces(file, length):
                 digest.update(piece)
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return ""
     return digest.hexdigest()[:32]
 
@@ -121,6 +121,7 @@ class Store:
         return {name.partition(".")[0]: f"{folder}/{name}" for name in os.listdir(folder)}
 
     def add(self, header: Header, stream: IO[bytes], on_bytes: Callable[[int], None]) -> None:
+        """Read one file from a stream into the store, where it appears only once it is complete."""
         if not _KEY.fullmatch(header.key):
             raise ValueError("the stream is damaged")
         with ExitStack() as stack:
@@ -222,6 +223,7 @@ class ProgressReports:
         self._reported_at = 0.0
 
     def add(self, count: int) -> None:
+        """Count received bytes, and report their total to the launcher at intervals."""
         self._bytes += count
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
             self._reported_at = time.monotonic()
@@ -229,6 +231,7 @@ class ProgressReports:
 
 
 def receive(folder: str, stream: IO[bytes], on_bytes: Callable[[int], None]) -> None:
+    """Store the files of the launcher's stream."""
     store = Store(folder)
     for line in stream:
         store.add(Header(*json.loads(line)), stream, on_bytes)

@@ -125,6 +125,7 @@ def describe(place: str, changed: Mapping[str, os.stat_result], history: WriteHi
 
 
 def _add_origin(name: str, file: WrittenFile, at_ns: int, history: WriteHistory) -> None:
+    """Fill in which start of the script has written the file, and whether its worker was catching up then."""
     file.start_ns = max(history.before(marks.RUNNING, at_ns), 0)
     end_ns = history.after(marks.RUNNING, at_ns + 1)
     file.is_leftover = end_ns < math.inf
@@ -220,7 +221,7 @@ def is_cut_short(path: str | Path) -> bool:
             tensors = json.loads(file.read(length)).values()
             end = max((tensor["data_offsets"][1] for tensor in tensors if "data_offsets" in tensor), default=0)
             return bool(os.path.getsize(path) < 8 + length + end)
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             return True
 
 

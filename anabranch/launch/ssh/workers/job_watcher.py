@@ -9,7 +9,6 @@ from contextlib import aclosing, suppress
 from types import ModuleType
 from typing import Any
 
-from anabranch._util import compat
 from anabranch.errors import AnabranchError
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.host.host_process import import_operate
@@ -28,7 +27,7 @@ class JobWatcher:
 
     def __init__(self, launch: LaunchContext, hosting: Hosting) -> None:
         self.merged_tokens: dict[str, float] = {}  # of each of this launch's workers that has joined
-        self.shares: dict[str, float] = {}  # of an unchanged loop's examples, by worker
+        self.shares: dict[str, float] = {}  # of the examples, by worker, in lockstep or in an unchanged loop
         self.measured_speedup: float | None = None
         self.live_workers: set[str] = set()  # those that are in the run now
         self.activities: dict[str, str] = {}  # of those workers, such as "spare"
@@ -58,7 +57,7 @@ class JobWatcher:
             return
         async with aclosing(operate.statuses(url)) as statuses:
             while await self._hosting.current_url() == url:
-                async with compat.timeout(STATUS_TIMEOUT_S):
+                async with asyncio.timeout(STATUS_TIMEOUT_S):
                     status = await anext(statuses)
                 self._update(status, {worker.name for worker in current_workers()})
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -81,7 +80,8 @@ class JobWatcher:
         progress = status.get("progress") or 0.0
         job = status.get("job") or {}
         self.slow_spares = live.intersection(job.get("slow_spares", ()))
-        self.shares = job.get("shares") or self.shares
+        has_merged_shares = job.get("steps") and not job.get("lockstep")
+        self.shares = {} if has_merged_shares else job.get("shares") or self.shares
         if job.get("is_measured") and job["speedup"]:
             self.measured_speedup = job["speedup"]
         has_steps = bool(job.get("step"))  # An unchanged loop has no known length.

@@ -53,6 +53,7 @@ def warn_of_shared_gpus(machine: Machine, others: Iterable[Machine]) -> None:
 
 
 def all_are_busy(machine: Machine) -> str:
+    """Explain why a machine without a free GPU gets no worker."""
     loads = "; ".join(f"GPU {gpu} has {load}" for gpu, load in machine.info.busy_gpus.items())
     return (
         f"all its GPUs are busy ({loads}). To use one anyway, write CUDA_VISIBLE_DEVICES={machine.info.gpus[0]} "
@@ -69,11 +70,13 @@ def needs_all_gpus(group: Sequence[RemoteWorker], merged_tokens: Mapping[str, fl
 
 
 def together(record: LaunchRecord, machine: Machine) -> list[WorkerSlot]:
+    """Return the one slot that replaces those of a machine's workers."""
     free = [gpu for gpu in record.workers[machine.name].values() if gpu is not None]
     return [WorkerSlot(machine.name, gpus.divide(machine.name, machine.info.gpus, free, per_gpu=False)[machine.name])]
 
 
 def retry_message(record: LaunchRecord, group: Sequence[RemoteWorker]) -> str:
+    """Explain why the workers of a machine are replaced by one."""
     count = len(record.workers[group[0].machine.name])
     if any(worker.state == WorkerState.NEEDS_ALL_GPUS for worker in group):
         return f"the script needs all {count} GPUs, so it starts again as one worker. --per-machine does so at once"

@@ -35,6 +35,7 @@ class MachineStates:
         self._since: dict[str, tuple[MachineStage, float]] = {}
 
     def set_idle(self, machine: str, stage: MachineStage, reason: str) -> None:
+        """Record why a machine has no workers."""
         self._idle[machine] = (stage, reason)
 
     def describe(
@@ -48,6 +49,7 @@ class MachineStates:
         awaits_model: bool = False,
         host_on: str = "",
     ) -> list[MachineState]:
+        """Return each machine's state. `joined` has the activity of each worker that the host knows."""
         now = time.monotonic()
         states = []
         for machine in machines:
@@ -81,6 +83,7 @@ async def keep_showing(
     describe: Callable[[], list[MachineState]],
     heading: Callable[[], LaunchHeading | None] = lambda: None,
 ) -> None:
+    """Keep updating the table of machines, until cancelled."""
     while True:
         screen.machines(describe(), heading())
         await asyncio.sleep(DISPLAY_INTERVAL_S)
@@ -89,6 +92,7 @@ async def keep_showing(
 def _of_workers(
     workers: list[RemoteWorker], joined: Mapping[str, str], *, is_trained: bool
 ) -> tuple[MachineStage, str]:
+    """Return a machine's stage and its detail, which follow its most active worker."""
     states = {worker.state for worker in workers}
     members = [worker for worker in workers if worker.state == WorkerState.RUNNING and worker.name in joined]
     current = [worker for worker in members if marks.CATCHING_UP not in worker.inputs.marks]

@@ -93,6 +93,7 @@ class WorkerPool:
         return not all(task.done() for task in tasks)
 
     def has_started_everything(self) -> bool:
+        """Whether every script that is going to run does so, and has its present route to the host."""
         if not all(task.done() for task in self._starts.values()):
             return False
         awaited = [worker for worker in self._runs if worker.is_active and not worker.machine.is_absent]
@@ -187,6 +188,7 @@ class WorkerPool:
         return self.workers_of(machine)
 
     def remove_machine(self, machine: Machine) -> None:
+        """Forget a machine after `retire` and `end_workers`."""
         record = self._record
         machine.waits_for_return = False
         self._forget(self.workers_of(machine))
@@ -197,6 +199,7 @@ class WorkerPool:
         self._launch.store_record()
 
     async def wait_for_machines(self) -> None:
+        """Wait until each machine has its workers, or has dropped out."""
         await asyncio.wait(self._starts.values())
 
     async def stop_workers(self, *, as_ctrl_c: bool = False) -> None:
@@ -205,6 +208,7 @@ class WorkerPool:
         await self.end_workers(self.workers, as_ctrl_c=as_ctrl_c)
 
     async def end_workers(self, workers: list[RemoteWorker], *, as_ctrl_c: bool = False) -> None:
+        """Stop these workers, and give those that can be reached the time to leave the job and to save."""
         leaving = []
         others = []
         for worker in filter(self._runs.__contains__, workers):
@@ -243,6 +247,7 @@ class WorkerPool:
         return True
 
     async def _start_workers(self, machine: Machine, attaches: bool) -> None:
+        """Give a checked machine its workers, or follow those that an earlier launcher has started there."""
         if not await asyncio.shield(self._checks[machine.name]):
             return
         await self._hosting.links_measured()  # Uploads would share the link with that measurement.
@@ -281,6 +286,7 @@ class WorkerPool:
         return worker
 
     async def _run_worker(self, worker: RemoteWorker) -> None:
+        """Run a worker to its end. If its script turns out to need all GPUs, replace the machine's workers by one."""
         await worker.run()
         machine = worker.machine
         group = self.workers_of(machine)

@@ -6,9 +6,8 @@ import asyncio
 import re
 import signal
 from collections.abc import Awaitable, Callable
-from enum import auto
+from enum import StrEnum, auto
 
-from anabranch._util.compat import StrEnum
 from anabranch._util.loops import run_all, run_beside
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
 from anabranch.hook import marks

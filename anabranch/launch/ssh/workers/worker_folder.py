@@ -63,6 +63,7 @@ class WorkerFolder:
         return f"{self._machine.installation.command(view.__name__)} {quote(self.path)} {quote(script)}"
 
     def variables(self) -> dict[str, str]:
+        """Return the variables that replace the machine's own, with the user's paths mapped to the worker's."""
         settings = self._launch.record.settings
         values = {name: value for name, value in settings.items() if name not in variables.MACHINES_CHOICE}
         return {name: self.mapped(value) for name, value in (values | self._launch.variables()).items()}

@@ -149,6 +149,7 @@ def _about_files(launch: LaunchContext, worker: RemoteWorker) -> Iterator[str]:
 
 
 def _about_packages(launch: LaunchContext, worker: RemoteWorker) -> Iterator[str]:
+    """Yield hints about the differences between a failed worker's packages and the user's."""
     packages = launch.record.packages
     installation = worker.machine.installation
     if installation.replaced:

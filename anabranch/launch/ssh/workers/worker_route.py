@@ -41,6 +41,7 @@ class WorkerRoute:
         return record.is_host_moving or known_host != record.host_number
 
     def begin_start(self) -> None:
+        """Forget the last route before the script starts, since it then waits for a URL from the launcher."""
         self.is_delivered = False
         self._process.set_dependence(needs_launcher=True)
         if self._record.worker_hosts.pop(self._worker, None) is not None:

@@ -24,6 +24,7 @@ MAX_TRANSIENT = 1024
 
 
 def asked(state: State, event: Received, message: Proposal | FactsRequest) -> Iterator[Instruction]:
+    """Answer a request for a page of facts, or a proposal with the value that the job keeps for its key."""
     yield Consume("request about facts read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, message.incarnation, event.sender)
     if member is None or member.capacity is None or (job := state.job) is None:

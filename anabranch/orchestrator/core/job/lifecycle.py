@@ -14,6 +14,7 @@ from anabranch.orchestrator.core import ending, evaluations, ranges
 from anabranch.orchestrator.core.events import Planned, Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
 from anabranch.orchestrator.core.job import progress, resting_spares, scores, strides, unchanged_loop
+from anabranch.orchestrator.core.lockstep import steps
 from anabranch.orchestrator.core.rounds import eligibility, outcomes, short_interval
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JobReport
@@ -24,6 +25,7 @@ LINGER_S = 1800.0  # for the workers' last evaluation and download
 
 
 def reported(state: State, event: Received, report: JobReport) -> Iterator[Instruction]:
+    """Act on a script's evaluation, its early stop, or its request for the best model."""
     yield Consume("job report read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, report.incarnation, event.sender)
     if member is None or member.capacity is None or (job := state.job) is None or not job.recipe.is_of_a_script:
@@ -53,6 +55,7 @@ def _stop_early(state: State, job: JobState, reason: str) -> Iterator[Instructio
 
 
 def review(state: State, now: float) -> Iterator[Instruction]:
+    """Make the job's periodic decisions: ask for a plan, announce the progress, and move on to its next stage."""
     job = state.job
     if job is None or state.stopped:
         return
@@ -60,7 +63,13 @@ def review(state: State, now: float) -> Iterator[Instruction]:
         yield from _close(state, job, now)
         return
     if job.recipe.is_unchanged_loop:
+        yield from steps.review(state, now)
         yield from unchanged_loop.review(state, now, replans=True)
+        return
+    if job.lockstep is not None:
+        if reason := evaluations.out_of_patience(state):
+            yield from _stop_early(state, job, reason)
+        yield from steps.review(state, now)
         return
     if job.recipe.steps and job.stage == "training":
         state.ready = {number for number in progress.workers(state) if _is_ready(state, state.members[number], now)}
@@ -81,6 +90,7 @@ def review(state: State, now: float) -> Iterator[Instruction]:
 
 
 def planned(state: State, event: Planned, now: float) -> Iterator[Instruction]:
+    """Carry out the plan that a review has asked for."""
     job = state.job
     state.wants_plan = False
     if job is None or job.stage != "training" or state.stopped:
@@ -88,6 +98,9 @@ def planned(state: State, event: Planned, now: float) -> Iterator[Instruction]:
     state.plan = event.plan
     for what, text in event.notes:
         yield Note(text, what)
+    if job.lockstep is not None:
+        yield from steps.planned(state, job.lockstep, now)
+        return
     yield from short_interval.follow_plan(state, job)
     yield from resting_spares.review(state, job)
     if job.recipe.is_unchanged_loop:
@@ -141,7 +154,7 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     data = state.data
     if job is None or data is None or not data.in_order or job.stage == "trained" or not state.initialized:
         return
-    if job.recipe.is_unchanged_loop:  # Only its script knows when it ends.
+    if job.recipe.is_unchanged_loop or job.recipe.lockstep:  # These have no leases that show their end.
         return
     if job.stage != "closing" and not _is_merged(state, data, job, now):
         return

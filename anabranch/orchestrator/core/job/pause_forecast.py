@@ -23,4 +23,5 @@ class PauseForecast:
             self.last = position
 
     def is_within(self, batches: float, position: float) -> bool:
+        """Whether a pause is expected at most so many batches after this position."""
         return self.batches > 0 and 0 <= self.last + self.batches - position <= batches

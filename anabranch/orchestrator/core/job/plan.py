@@ -26,6 +26,7 @@ class JobPlan:
     drifts: bool = False  # The workers merge too rarely for the model's quality.
     seconds: dict[str, float] = field(default_factory=dict)  # the predicted time of a batch, by cause
     measured_speedup: float | None = None
+    local_because: str = ""  # why a job in lockstep should change to local steps
 
 
 def can_rest(worker: Capacity | None) -> bool:

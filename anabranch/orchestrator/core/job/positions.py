@@ -17,6 +17,7 @@ SLOW_ANNOUNCE_S = 0.5  # The same if only spares need them, whose links are full
 def announce(
     state: State, job: JobState, paces: Mapping[int, ScriptPace], now: float, *, always: bool
 ) -> Iterator[Instruction]:
+    """Broadcast the workers' positions if they need to hear of a change, or in any case with `always`."""
     slicing = state.slicing
     workers = [*job.batches, *job.spares]
     positions = Positions(

@@ -13,6 +13,7 @@ from itertools import islice
 from anabranch.orchestrator.core.instructions import Instruction, LogHints, Note, Send
 from anabranch.orchestrator.core.job import division, links, strides
 from anabranch.orchestrator.core.job.earned_stride import Stability
+from anabranch.orchestrator.core.lockstep.records import Exchange, Lockstep
 from anabranch.orchestrator.core.rounds.link_waits import LARGE_MODEL_PARAMETERS
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import (
@@ -48,7 +49,11 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     before = float(data.epoch * data.items + data.next * data.range_items)
     state.data = data
     state.job = JobState(recipe, request.items, before, before)
-    state.job.stability = Stability()
+    if recipe.lockstep:
+        state.job.lockstep = Lockstep.starting_at(recipe.start)
+        state.exchange = Exchange()
+    else:
+        state.job.stability = Stability()
     state.initial = None if state.initialized else request.initial
     if recipe.is_unchanged_loop:
         declared = f"{member.name} declared the job: the steps of an unchanged loop"
@@ -63,6 +68,8 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     # The terminal leaves the batch out, because the host cannot tell examples from a sampler's own micro-batches.
     hints = LogHints(brief=declared + remarks)
     yield Note(f"{declared} with a batch of {recipe.batch:,}{remarks}", "job", details, hints)
+    if recipe.method_reason:
+        yield Note(recipe.method_sentence, "job")
 
 
 def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) -> Iterator[Instruction]:
@@ -100,6 +107,7 @@ def length(state: State, job: JobState) -> int | None:
 
 
 def count(state: State, items: int) -> None:
+    """Count the items that a lease had settled when it ended."""
     job = state.job
     if job is not None:
         job.settled += job.discount * items
@@ -122,7 +130,7 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
     capacity = member.capacity
     if job is None or capacity is None or job.stage != "training" or member.incarnation in job.spares:
         return False
-    if job.recipe.is_unchanged_loop:
+    if job.recipe.is_unchanged_loop or job.recipe.lockstep:
         return False
     part = job.batches.get(member.incarnation, capacity.most)
     remaining = (data.items - job.done) * min(1.0, part / max(1, sum(job.batches.values())))
@@ -143,6 +151,9 @@ def _may_soon_have_spares(state: State, job: JobState) -> bool:
 
 def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:
     """Divide the batch again, and broadcast the job's status if it has changed."""
+    if job.lockstep is not None:
+        yield from _announce_lockstep(state, job, job.lockstep, always=always)
+        return
     fleet = training(state, job.spares)
     done = trained(state, job)
     plan = state.plan
@@ -170,6 +181,21 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
         job.batches = batches
         job.discount = discount
         job.done = done
+        yield Send(f"the job has trained {done:,.0f} items", status(state, job))
+
+
+def _announce_lockstep(state: State, job: JobState, lockstep: Lockstep, *, always: bool) -> Iterator[Instruction]:
+    """The deals have divided the batch. A worker that is no replica counts as a spare."""
+    replicas = lockstep.deal.replicas
+    parts = state.exchange.parts
+    batches = {number: parts.get(number, 0) for number in workers(state) if number in replicas}
+    spares = {number: 0 for number in workers(state) if number not in replicas}
+    done = float(lockstep.deal.step * job.recipe.batch)
+    if always or (batches, spares, done) != (job.batches, job.spares, job.done):
+        job.batches = batches
+        job.spares = spares
+        job.done = done
+        job.settled = done
         yield Send(f"the job has trained {done:,.0f} items", status(state, job))
 
 
@@ -208,6 +234,7 @@ def _note_little_gain(state: State, job: JobState, oversize: float, gain: float)
 
 
 def status(state: State, job: JobState) -> JobStatus:
+    """Build the announcement of the job's progress, and of each worker's part of the batch."""
     fleet = {number: worker for number, worker in workers(state).items() if number in job.batches}
     shares = division.shares(fleet)
     end = state.job_end
@@ -225,7 +252,7 @@ def status(state: State, job: JobState) -> JobStatus:
         initial=state.initial if job.done <= (job.recipe.start + BEGUN_STEPS) * job.recipe.batch else None,
         positions=_positions(state, list(parts)),
         tuned_rates=stride.tuned_rates,
-        setbacks=stride.setbacks if job.recipe.response else 0,  # Both fields need schema 14.
+        setbacks=stride.setbacks,
     )
 
 
@@ -252,7 +279,7 @@ def ends_on_a_slow_link(state: State) -> bool:
 def speedup(state: State, job: JobState) -> float | None:
     """Return how many times sooner the live workers finish the job than the fastest of them would alone."""
     measured = measured_speedup(state, job)
-    if measured is not None:
+    if measured is not None or job.recipe.lockstep:  # The speeds alone would leave out the exchange of each step.
         return measured
     fleet = training(state, job.spares).values()
     alone = max((capacity.alone_per_s for capacity in fleet), default=0.0)

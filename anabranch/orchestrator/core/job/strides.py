@@ -50,7 +50,7 @@ def _earned(job: JobState, fleet: Mapping[int, Capacity], full: float, discount:
 def judge(state: State, offer: Offer) -> str | None:
     """Take in a finite update, and return a reason to refuse it, if there is one."""
     job = state.job
-    if job is None or job.stability is None or offer.length is None:
+    if job is None or job.stability is None:
         return None
     message = offer.message
     report = state.members[message.incarnation].report

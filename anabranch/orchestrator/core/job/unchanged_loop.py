@@ -8,7 +8,8 @@ Nothing is leased. The workers report their positions, and the plan says who tra
 - Any other is a *spare*. It passes through the steps without training them, and nobody waits for it.
 - The *lead worker* is the training worker that has missed the fewest batches. The job ends when its script does.
 
-The job's position is that of its slowest training worker, and never falls.
+The job's position is that of its slowest training worker, and never falls. In lockstep, the replicas train, and a job
+that has lost all of them goes back to its snapshot.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Iterator, Mapping
 
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.job import links, positions, progress, resting_spares, strides
+from anabranch.orchestrator.core.lockstep.records import Lockstep
 from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
 from anabranch.queue.protocol.messages import ScriptPace
@@ -38,6 +40,9 @@ def review(state: State, now: float, *, replans: bool = False) -> Iterator[Instr
     if job is None or not job.recipe.is_unchanged_loop or state.stopped or job.stage == "trained":
         return
     paces = _paces(state)
+    if job.stage == "training" and job.lockstep is not None:
+        yield from _follow_replicas(state, job, job.lockstep, now)
+        return
     if job.stage == "training":
         _watch_stalls(state, paces, now)
         _watch_pauses(state, job, paces)
@@ -59,6 +64,16 @@ def follow_plan(state: State, job: JobState, now: float) -> Iterator[Instruction
     job.discount = plan.discount
     strides.limit_turns(job, plan.turns, ready, exact=state.spec.job.exact_epochs)
     yield from _announce(state, job, plan.slices or dict.fromkeys(plan.turns, job.recipe.batch), plan.turns, now)
+
+
+def _follow_replicas(state: State, job: JobState, lockstep: Lockstep, now: float) -> Iterator[Instruction]:
+    """A joiner trains once it has made a step. A new leader has no replicas until the workers wait for a deal."""
+    deal = lockstep.deal
+    training = [number for number in deal.replicas if number in job.batches or number not in deal.loaders]
+    sizes = dict.fromkeys(training or deal.replicas or job.batches, job.recipe.batch)
+    if not sizes.keys() & job.batches.keys() & _paces(state).keys():
+        job.done = lockstep.snapshot_done
+    yield from _announce(state, job, sizes, {}, now)
 
 
 def _paces(state: State) -> dict[int, ScriptPace]:

@@ -86,6 +86,7 @@ def _learn(standing: Standing, cosine: float, usual: float) -> None:
 
 
 def _complaint(standing: Standing) -> str | None:
+    """Describe how a worker's updates disagree, if they do."""
     if standing.agreement < 0:
         return "oppose the others'"
     if standing.idle >= MIN_COMPARISONS:

@@ -128,9 +128,14 @@ def rank(serving: Serving) -> float:
 
 def opportunity(serving: Serving, period_s: float, passed_s: float, draw: float) -> Opportunity:
     return Opportunity(
-        serving.credit, serving.expected, rank(serving), passed_s / period_s, draw,
-        serving.age_s - passed_s, serving.age_s,
-    )  # fmt: skip
+        serving.credit,
+        serving.expected,
+        rank(serving),
+        passed_s / period_s,
+        draw,
+        serving.age_s - passed_s,
+        serving.age_s,
+    )
 
 
 def period_s(state: State) -> float:
@@ -263,6 +268,7 @@ def _pressure(member: Member) -> tuple[float, int]:
 
 
 def explain(member: Member, state: State) -> str | None:
+    """Describe the member's deferral state, if its machine serves requests."""
     serving = member.serving
     if serving is None:
         return None

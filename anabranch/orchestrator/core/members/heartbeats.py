@@ -19,6 +19,7 @@ CREDIBLE_FACTOR = 4.0  # between a claimed step time and the observed one: repor
 
 
 def progressed(state: State, sender: str, message: Progress, now: float) -> Iterator[Instruction]:
+    """Take in a heartbeat, and make the decisions that its news allows."""
     member = yield from outcomes.speaker(state, message.incarnation, sender)
     if member is None:
         return

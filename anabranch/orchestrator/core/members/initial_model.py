@@ -52,6 +52,7 @@ def offered(state: State, event: Received, message: Init) -> Iterator[Instructio
 
 
 def failed(state: State, event: InitFailed) -> Iterator[Instruction]:
+    """Dismiss a worker whose initial weights cannot be used, and ask another one."""
     yield from _read(state, event.incarnation, event.entry)
     if state.initialized or state.orphaned:
         return
@@ -70,6 +71,7 @@ def failed(state: State, event: InitFailed) -> Iterator[Instruction]:
 
 
 def ready(state: State, event: InitReady) -> Iterator[Instruction]:
+    """Make a verified initial model the run's version 0, unless the run has one already."""
     yield from _read(state, event.incarnation, event.entry)
     if state.initialized or state.orphaned:
         return

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
+from anabranch._version import VERSION
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, ForgetInbox, Instruction, Note, Send
 from anabranch.orchestrator.core.ledger import Account
@@ -18,7 +20,16 @@ BOOTSTRAP_S = 10.0
 OTHER_LAYOUT = "the model's tensors differ from the run's (layout hash)"
 
 
+class _Refusal(NamedTuple):
+    """Why a worker cannot be a member, with the flags of `messages.Refused`."""
+
+    reason: str
+    retry: bool = False
+    is_full: bool = False
+
+
 def join(state: State, event: Received, message: messages.Register, now: float) -> Iterator[Instruction]:
+    """Admit or refuse a worker that registers, or let it wait until it may download the model."""
     yield Consume("registration read", message.name, (event.entry,))
     namesakes = [m for m in state.members.values() if m.name == message.name]
     again = next((m for m in namesakes if m.register.nonce == message.nonce), None)
@@ -28,8 +39,7 @@ def join(state: State, event: Received, message: messages.Register, now: float) 
         return
     refusal = _refusal(state, message, namesakes)
     if refusal is not None:
-        reason, retry = refusal
-        yield _turn_away(reason, message, retry=retry)
+        yield _turn_away(message, refusal)
         if not namesakes:
             yield ForgetInbox("no member was admitted", message.name)
         return
@@ -63,29 +73,46 @@ def _welcome(reason: str, member: Member) -> Send:
     return Send(reason, message, "joined", {"role": request.role, "label": request.label, "device": request.device})
 
 
-def _turn_away(reason: str, request: messages.Register, *, retry: bool) -> Send:
+def _turn_away(request: messages.Register, refusal: _Refusal) -> Send:
     message = messages.Refused(
-        name=request.name, nonce=request.nonce, reason=reason[: messages.REASON_LIMIT], retry=retry
+        name=request.name,
+        nonce=request.nonce,
+        reason=refusal.reason[: messages.REASON_LIMIT],
+        retry=refusal.retry,
+        is_full=refusal.is_full,
     )
-    return Send(reason, message, "turned away")
+    return Send(refusal.reason, message, "turned away")
 
 
-def _refusal(state: State, message: messages.Register, namesakes: list[Member]) -> tuple[str, bool] | None:
+def _refusal(state: State, message: messages.Register, namesakes: list[Member]) -> _Refusal | None:
+    if (refusal := _other_release(message)) is not None:
+        return refusal
     if any(m.live for m in namesakes):
-        return (
-            f"the name {message.name!r} is in use by a member with a recent heartbeat; choose another --name",
-            True,
-        )
+        reason = f"the name {message.name!r} is in use by a member with a recent heartbeat; choose another --name"
+        return _Refusal(reason, retry=True)
     if state.stopped:
-        return "the run has stopped", False
+        return _Refusal("the run has stopped")
     if message.name in state.dropped:
-        return f"an operator dropped {message.name}; `anabranch admit {message.name}` readmits it", False
+        return _Refusal(f"an operator dropped {message.name}; `anabranch admit {message.name}` readmits it")
     limit = state.spec.limits.max_members
     if sum(m.live for m in state.members.values()) >= limit:
-        return f"{messages.FULL}: limits.max_members = {limit}", True
+        return _Refusal(f"the run is full: limits.max_members = {limit}", retry=True, is_full=True)
     if None not in (state.layout_hash, message.layout_hash) and state.layout_hash != message.layout_hash:
-        return OTHER_LAYOUT, False
+        return _Refusal(OTHER_LAYOUT)
     return None
+
+
+def _other_release(request: messages.Register) -> _Refusal | None:
+    if request.release in ("", VERSION):  # A simulated worker names none.
+        return None
+    return _Refusal(f"the run has anabranch {VERSION}, but this worker has {request.release}: install {VERSION}")
+
+
+def refuse_other_releases(state: State) -> Iterator[Instruction]:
+    """Stop the members that were not stopped for an upgrade. The updates that they have sent still count."""
+    for member in state.members.values():
+        if member.live and (refusal := _other_release(member.register)) is not None:
+            yield _turn_away(member.register, refusal)
 
 
 def _has_room(state: State, now: float) -> bool:
@@ -144,7 +171,7 @@ def model_initialized(state: State) -> Iterator[Instruction]:
 
 def expel(state: State, member: Member, reason: str) -> Iterator[Instruction]:
     member.expelled = True  # Otherwise a silent member's next heartbeat would revive it.
-    yield _turn_away(reason, member.register, retry=False)
+    yield _turn_away(member.register, _Refusal(reason))
     yield from leaving.go(state, member, f"{member.name} was expelled: {reason}")
 
 

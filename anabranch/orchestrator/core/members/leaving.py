@@ -20,6 +20,7 @@ def who(member: Member) -> dict[str, object]:
 
 
 def leave(state: State, event: Received, message: messages.Farewell) -> Iterator[instructions.Instruction]:
+    """Take a member's final counters from its last message, and mark it as gone."""
     yield instructions.Consume("farewell read", event.sender, (event.entry,))
     member = state.speaker(message.incarnation, event.sender)
     if member is None or member.left:
@@ -86,8 +87,7 @@ def go(
 
 
 def ask_for_init(state: State) -> Iterator[instructions.Instruction]:
-    """Request the initial model from one worker, unless a request is outstanding or an offer is being verified.
-    Older workers offer only once, so an offer that arrived during a verification would be lost."""
+    """Request the initial model from one worker, unless a request is outstanding or an offer is being verified."""
     asked = state.members.get(state.asked_init)
     if (asked is None or not asked.live) and (candidates := init_candidates(state)):
         yield request_init(state, candidates[0])

@@ -2,8 +2,7 @@
 
 Workers' reports cannot be verified. Steps are therefore capped by elapsed time, and throughput at
 `limits.speed_factor` times the median. The excess counts neither in merges nor in the run's token total, which drives
-learning rates and H. Updates with an outlying norm are refused. The checks need `MIN_WORKERS_FOR_MEDIAN` workers, and
-skip the unmeasured contributions of old journals.
+learning rates and H. Updates with an outlying norm are refused. The checks need `MIN_WORKERS_FOR_MEDIAN` workers.
 """
 
 from __future__ import annotations
@@ -37,8 +36,6 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
     """Return a reason to refuse the update if both its norm and its norm per step (fast workers make more steps) are
     outliers. The medians include refused updates, so they follow a change in most workers. With too few warmed-up
     workers nothing is refused, but the merge still uses its own median norm."""
-    if offer.length is None:
-        return None
     fragment = state.fragments[offer.message.fragment]
     stride = offer.length / _possible_steps(state, member, offer, now)
     # On a slow link, an update from a warm-up's first steps arrives when its worker is far beyond them.
@@ -115,6 +112,7 @@ def speed(member: Member) -> float:
 
 
 def speed_cap(state: State) -> float:
+    """Return the throughput cap in tokens per second."""
     factor = state.spec.limits.speed_factor
     if factor is None or not state.usual_batch or not state.usual_step_s:
         return math.inf
@@ -122,6 +120,7 @@ def speed_cap(state: State) -> float:
 
 
 def shortest_step_s(state: State) -> float:
+    """Return the shortest credible step time."""
     factor = state.spec.limits.speed_factor
     least_s = state.spec.workers.min_step_s
     if factor is None:
@@ -133,7 +132,7 @@ def capped_tokens(state: State, member: Member, offer: Offer, now: float) -> int
     """Return the capped token count, or None if the cap does not apply."""
     message = offer.message
     factor = state.spec.limits.speed_factor
-    if offer.length is None or factor is None:
+    if factor is None:
         return None
     if not state.usual_batch:  # nothing was merged yet
         update_medians(state)
@@ -185,24 +184,22 @@ def weights(state: State, offers: Sequence[Offer]) -> list[float]:
         sizes = {}
     shares = job_share.of_senders(state, offers)
     found = [_weight(state, offer, sizes, shares) for offer in offers]
-    usual = _usual_weight(offers, found)
+    usual = _usual_weight(found)
     found = [min(w, _weight_cap(state, offer) * usual) for w, offer in zip(found, offers, strict=True)]
     if not state.spec.merge.by_tokens:
         return found
-    answers = [w for w, offer in zip(found, offers, strict=True) if w and not offer.message.parcel]
+    answers = [w for w, offer in zip(found, offers, strict=True) if w and not offer.message.push_number]
     most = max(answers, default=math.inf)
-    return [min(w, most) if offer.message.parcel else w for w, offer in zip(found, offers, strict=True)]
+    return [min(w, most) if offer.message.push_number else w for w, offer in zip(found, offers, strict=True)]
 
 
 def merged(state: State, fragment: FragmentState, parts: Sequence[tuple[Offer, float]]) -> None:
-    if all(offer.length is None for offer, _ in parts):
-        return
     fragment.lengths = {i: length for i, length in fragment.lengths.items() if i in state.members}
     usual_norm = _median_norms(state, fragment)
     if usual_norm is not None:
         fragment.length, fragment.stride = usual_norm
     update_medians(state)
-    usual = _usual_weight([offer for offer, _ in parts], [weight for _, weight in parts])
+    usual = _usual_weight([weight for _, weight in parts])
     for offer, weight in parts:
         member = state.members.get(offer.message.incarnation)
         if member is not None and weight and usual < math.inf:
@@ -226,17 +223,18 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float], shares: Mapp
             return 1.0
 
 
-def _usual_weight(offers: Sequence[Offer], found: Sequence[float]) -> float:
+def _usual_weight(found: Sequence[float]) -> float:
     """Return the median weight, or infinity for too few updates, as when a fast worker merges with one straggler."""
-    known = [weight for weight, offer in zip(found, offers, strict=True) if weight and offer.length is not None]
+    known = [weight for weight in found if weight]
     if len(known) >= MIN_WORKERS_FOR_MEDIAN:
         return lower_median(known)
     return math.inf
 
 
 def _weight_cap(state: State, offer: Offer) -> float:
+    """Return the weight cap as a multiple of the median weight."""
     factor = state.spec.limits.speed_factor
-    if offer.length is None or factor is None:
+    if factor is None:
         return math.inf
     if averages(state) and is_plain(state):  # An update with a rare example opposes the others, and must still count.
         return factor

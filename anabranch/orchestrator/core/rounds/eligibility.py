@@ -20,9 +20,20 @@ MAX_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.
 
 #: Released values of the JSON API and metric labels. "set aside" means quarantined.
 Condition = Literal[
-    "live", "deferred", "waits for a merge", "out of data", "joining", "stuck", "step too long for H", "set aside",
-    "leaving", "gone", "left", "evaluating", "heartbeat overdue",
-]  # fmt: skip
+    "live",
+    "deferred",
+    "waits for a merge",
+    "out of data",
+    "joining",
+    "stuck",
+    "step too long for H",
+    "set aside",
+    "leaving",
+    "gone",
+    "left",
+    "evaluating",
+    "heartbeat overdue",
+]
 
 #: Idle workers are always at a step boundary, so they can answer.
 CALLABLE = frozenset({"live", "out of data", "waits for a merge", "set aside"})
@@ -72,6 +83,7 @@ def candidates(state: State, now: float) -> list[Member]:
 
 
 def holds_all_it_may(member: Member) -> bool:
+    """Whether the worker has reached its lease limit."""
     return len(member.leases) >= MAX_HELD
 
 
@@ -139,7 +151,7 @@ def counting(fragment: FragmentState, state: State) -> set[int]:
 
     def counts(offer: Offer) -> bool:
         member = state.members[offer.message.incarnation]
-        return not (offer.message.parcel and member.distant) and not member.standing.aside
+        return not (offer.message.push_number and member.distant) and not member.standing.aside
 
     return {incarnation for incarnation, offer in fragment.in_hand.items() if counts(offer)}
 

@@ -44,7 +44,7 @@ def of_senders(state: State, offers: Sequence[Offer]) -> dict[int, float]:
     shares = _speed_shares(state, job)
     for offer in offers:
         message = offer.message
-        if message.parcel or message.incarnation not in shares:
+        if message.push_number or message.incarnation not in shares:
             return {}
         if _has_new_workers(job, state.fragments[message.fragment]):
             return {}
@@ -110,7 +110,7 @@ def _of_slices(state: State, job: JobState, parts: Parts) -> float:
 def _of_parts(state: State, job: JobState, parts: Parts) -> float:
     """The workers of other jobs make different numbers of steps, so the progress is counted in items."""
     shares = _speed_shares(state, job)
-    if any(offer.message.parcel or offer.message.incarnation not in shares for offer, _ in parts):
+    if any(offer.message.push_number or offer.message.incarnation not in shares for offer, _ in parts):
         return 1.0
     trained = 0.0
     moved = 0.0

@@ -49,7 +49,7 @@ def _accept(state: State, member: Member, fragment: FragmentState, offer: Offer)
         yield Consume("already settled", member.name, (offer.entry,))
         yield outcomes.repeat_outcome(member, message, known)
         return
-    if message.parcel and member.is_history(message):  # an older copy of the inbox came back
+    if message.push_number and member.is_history(message):  # an older copy of the inbox came back
         yield Consume("settled before the oldest remembered outcome", member.name, (offer.entry,))
         return
     round_ = state.round_of(fragment.index)
@@ -117,6 +117,7 @@ def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
 
 
 def fetch_failed(state: State, event: FetchFailed, now: float) -> Iterator[Instruction]:
+    """Ask again for a contribution whose payload is gone, and refuse one whose payload is unusable."""
     member, offer = _still_wanted(state, event)
     if member is None or offer is None:
         return
@@ -134,6 +135,7 @@ def fetch_failed(state: State, event: FetchFailed, now: float) -> Iterator[Instr
 
 
 def refuse_all(state: State, member: Member, reason: str) -> Iterator[Instruction]:
+    """Refuse everything a member has sent that is not being merged yet."""
     offers = list(member.fetching.values())
     member.fetching.clear()
     merging = [offer for round_ in state.rounds.values() for offer, _ in round_.parts]
@@ -154,6 +156,7 @@ def _still_wanted(state: State, event: Fetched | FetchFailed) -> tuple[Member | 
 
 
 def declined(state: State, event: Received, message: Decline, now: float) -> Iterator[Instruction]:
+    """Stop waiting for a worker that cannot answer a round's call."""
     yield Consume("decline read", event.sender, (event.entry,))
     member = state.speaker(message.incarnation, event.sender)
     round_ = state.rounds.get(message.round)

@@ -32,8 +32,9 @@ def shortened(reason: str) -> str:
 
 
 def ask_again(member: Member, offer: Offer, reason: str) -> Iterator[Instruction]:
-    fragment, base, parcel = offer.message.key
-    resend = Resend(incarnation=member.incarnation, fragment=fragment, base=base, parcel=parcel)
+    """Ask for a contribution once more whose payload expired or was deleted."""
+    fragment, base, push_number = offer.message.key
+    resend = Resend(incarnation=member.incarnation, fragment=fragment, base=base, parcel=push_number)
     yield Consume("its payload is gone", member.name, (offer.entry,))
     yield Send(f"payload of {member.name} is gone: {reason}", resend, "resend")
 
@@ -45,7 +46,7 @@ def refuse(state: State, member: Member, fragment: FragmentState, offer: Offer, 
     """Refuse an invalid contribution. An answer is not settled yet, because a valid one may follow."""
     member.refused_for = shortened(reason)
     yield from _turn_down(state, member, offer, reason, "contributions refused", "refused")
-    if offer.message.parcel:
+    if offer.message.push_number:
         yield from _book_rejected(state, member, offer, reason)
         return
     round_ = state.round_of(fragment.index)
@@ -120,18 +121,18 @@ def book_all(state: State, fragment: FragmentState, round_: Round, verdicts: lis
         member = state.members[message.incarnation]
         if weight:
             member.last_round = round_.number
-            member.helped = not message.parcel or eligibility.is_in_time(member, state)
+            member.helped = not message.push_number or eligibility.is_in_time(member, state)
             member.counted[fragment.index] = member.counted.get(fragment.index, 0) + message.steps
             state.applied_parameter_tokens += offer.tokens * fragment.size
             yield from settle(_verdict(message, message.tokens, "", applied=True), round_.reason, offer.tokens)
         else:
             yield from settle(_verdict(message, message.tokens, QUARANTINED, applied=False), QUARANTINED)
         yield Consume("merged", offer.sender, (offer.entry,))
-        if message.parcel:  # an answer's payload goes with its base
+        if message.push_number:  # an answer's payload goes with its base
             yield Drop("merged", offer.sender, offer.entry)
         fragment.in_hand.pop(message.incarnation, None)
     for _, offer in sorted(fragment.in_hand.items()):
-        if not offer.message.parcel:
+        if not offer.message.push_number:
             reason = f"{Rejection.LATE}: the round had closed"
             yield from settle(_verdict(offer.message, _dropped(state, offer.message), reason, applied=False), reason)
             yield Consume("late", offer.sender, (offer.entry,))
@@ -147,7 +148,7 @@ def book_all(state: State, fragment: FragmentState, round_: Round, verdicts: lis
                 reason=shortened(refusal.reason),
             )
             yield from settle(verdict, refusal.reason)
-    fragment.in_hand = {i: offer for i, offer in fragment.in_hand.items() if offer.message.parcel}
+    fragment.in_hand = {i: offer for i, offer in fragment.in_hand.items() if offer.message.push_number}
     fragment.refused.clear()
 
 
@@ -200,7 +201,7 @@ def _book_rejected(state: State, member: Member, offer: Offer, reason: str) -> I
 
 def _dropped(state: State, message: Contribution) -> int:
     """Return the tokens lost with an unmerged contribution. Late answers can carry over; pushed updates cannot."""
-    if message.parcel or state.spec.workers.adoption == "overwrite":
+    if message.push_number or state.spec.workers.adoption == "overwrite":
         return message.tokens
     return 0
 
@@ -223,7 +224,7 @@ def _settle(state: State, verdict: Verdict, reason: str, counted: int | None = N
 
 
 def _verdict(message: Contribution, tokens: int, reason: str, *, applied: bool) -> Verdict:
-    fragment, base, parcel = message.key
+    fragment, base, push_number = message.key
     return Verdict(
         incarnation=message.incarnation,
         fragment=fragment,
@@ -231,5 +232,5 @@ def _verdict(message: Contribution, tokens: int, reason: str, *, applied: bool) 
         applied=applied,
         tokens=tokens,
         reason=shortened(reason),
-        parcel=parcel,
+        parcel=push_number,
     )

@@ -20,6 +20,7 @@ class SyncCost:
     life_s: float = 0.0
 
     def take(self, report: Progress) -> None:
+        """Sample from a heartbeat how much time the worker spends outside its steps in each cycle of merges."""
         if report.idle or report.evaluating or min(report.adopted, default=-1) < 0:
             self.since = None
             return

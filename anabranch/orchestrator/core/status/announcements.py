@@ -18,6 +18,7 @@ def head(state: State) -> Head:
         asked_init=state.asked_init,
         calls=[opening.call_of(round_, state) for _, round_ in sorted(state.rounds.items())],
         job=progress.status(state, state.job) if state.job is not None else None,
+        deal=state.lockstep.deal if state.lockstep is not None else None,
     )
 
 

@@ -356,6 +356,7 @@ def _wasted_work(state: State, now: float) -> Finding | None:
 
 
 def complaint(member: Member, state: State) -> str | None:
+    """Describe the main problem with a member's work, if any."""
     if member.live and member.diverged:
         return f"{member.name}'s loss is not a number"
     if member.live and member.refused_for:
@@ -475,10 +476,14 @@ def _stuck_worker(state: State, now: float) -> Finding | None:
 
 def _slow_steps(state: State, now: float) -> Finding | None:
     return _in_condition(
-        state, now, "step too long for H", "slow steps",
-        "is too slow to contribute: its step takes longer than a sync period", "are too slow to contribute",
+        state,
+        now,
+        "step too long for H",
+        "slow steps",
+        "is too slow to contribute: its step takes longer than a sync period",
+        "are too slow to contribute",
         'workers.adoption = "rebase" keeps its work, or raise rounds.inner_steps',
-    )  # fmt: skip
+    )
 
 
 def _in_condition(
@@ -551,6 +556,8 @@ def _live(state: State) -> list[Member]:
 
 def participating(state: State) -> set[int]:
     """Incarnations that took part in one of the last P rounds, or have answered for the next."""
+    if state.lockstep is not None:
+        return set(state.lockstep.deal.replicas)
     newest = max((member.last_round for member in state.members.values()), default=0)
     horizon = max(0, newest - len(state.fragments))
     recent = {number for number, member in state.members.items() if member.live and member.last_round > horizon}

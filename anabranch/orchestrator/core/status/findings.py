@@ -80,6 +80,7 @@ class Finding(NamedTuple):
         return {**self._asdict(), "tone": KINDS[self.kind]}
 
     def at(self, address: str) -> Finding:
+        """Return a copy whose commands contain the run's address."""
         return self._replace(remedy=at(self.remedy, address))
 
 
@@ -104,14 +105,14 @@ def forgetful_server(reason: str) -> Finding:
 
 
 def no_run(reason: str) -> Finding:
-    return Finding("no run", reason, "start one: anabranch orchestrator URL")
+    return Finding("no run", reason, "start one: anabranch synchronizer URL")
 
 
 def no_synchronizer() -> Finding:
     return Finding(
         "no synchronizer",
         "no synchronizer leads this run",
-        "workers keep training; start one: anabranch orchestrator URL",
+        "workers keep training; start one: anabranch synchronizer URL",
     )
 
 
@@ -128,7 +129,7 @@ def standby(holder: str | None) -> Finding:
     return Finding("standby", f"standby: {holder} leads", "this synchronizer takes over if the leader stops")
 
 
-def no_tape() -> Finding:
+def no_event_log() -> Finding:
     return Finding(
         "no tape",
         "tape.jsonl cannot be written",

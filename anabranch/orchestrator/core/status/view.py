@@ -31,6 +31,8 @@ _WORDS = {
     "further batches": "extra batches",
     "synchronization": "handling updates",
     "waiting": "waiting for merges",
+    "exchange": "exchanging gradients",
+    "snapshots": "sending the model to the host",
     "end": "the final merge",
     "unexplained": "other",
 }
@@ -73,6 +75,7 @@ def view(state: State, now: float) -> dict[str, Any]:
 
 
 def quorum_line(state: State, round_: Round) -> str | None:
+    """Return a text such as `quorum 1/2` while a round is below its quorum, and otherwise None."""
     arrived = len(eligibility.counting(state.fragments[round_.fragment], state))
     quorum = eligibility.quorum_of(round_, state)
     if arrived < quorum:
@@ -143,6 +146,8 @@ def _member(state: State, member: Member, now: float, longest_s: float) -> dict[
     sizes = state.sizes
     report = member.report
     behind = [f.version - v for f, v in zip(state.fragments, member.adopted, strict=False)]
+    if state.lockstep is not None and member.incarnation in state.lockstep.deal.replicas:
+        behind = []  # The run's versions come from the replicas, which never adopt them.
     condition = eligibility.condition(member, state, now, longest_s)
     return {
         "incarnation": member.incarnation,
@@ -242,6 +247,8 @@ def _job(state: State) -> dict[str, Any] | None:
         step = min(recipe.steps, step)
     return {
         "stage": job.stage,
+        "lockstep": recipe.lockstep,
+        "method": recipe.method_sentence if recipe.is_of_a_script else "",
         "step": step if recipe.is_of_a_script else None,
         "steps": recipe.steps or None,
         "expected_steps": expected_steps(state, step) if job.stage == "training" else None,
@@ -258,7 +265,10 @@ def _job(state: State) -> dict[str, Any] | None:
 
 
 def _shares(state: State, job: JobState) -> dict[str, float]:
-    """Return the part of an unchanged loop's examples that each worker has trained. Further batches count too."""
+    """Return the part of the examples that each worker has trained, where the merged tokens do not show that."""
+    if job.lockstep is not None:
+        items = Counter(job.lockstep.items)
+        return {name: count / max(1, items.total()) for name, count in items.most_common(MAX_SHARES)}
     done = job.done - job.recipe.start * job.recipe.batch  # A host that has moved knows only the later work.
     if not job.recipe.is_unchanged_loop or done <= 0:
         return {}

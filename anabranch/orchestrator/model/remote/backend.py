@@ -42,6 +42,7 @@ class RemoteBackend(MergeBackend):
         self._local.drop(sender, entry)
 
     async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
+        """Have the fragment's merger compute its next version, or compute it here if there is no merger."""
         parts = [(offer.sender, offer.entry, offer.message, weight) for offer, weight in order.parts]
         before = model.versions[order.fragment].claims
         request = protocol.MergeRequest(

@@ -12,10 +12,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import TypeVar
 
-from anabranch._util import compat
-from anabranch._util.compat import BaseExceptionGroup
 from anabranch._util.loops import end_tasks, leaf
 from anabranch._version import VERSION
 from anabranch.errors import MalformedMessage, PayloadError
@@ -36,8 +33,6 @@ from anabranch.queue.payloads.routing import Payloads
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import RunRecord, no_such_run, read_run
-
-T = TypeVar("T")
 
 log = logging.getLogger("anabranch.merger")
 
@@ -126,7 +121,7 @@ class MergerProcess:
                 return
             log.info("merger %s joined run %s", self.name, self._url.run)
             try:
-                async with compat.TaskGroup() as group:  # A failed request must also stop the heartbeats.
+                async with asyncio.TaskGroup() as group:  # A failed request must also stop the heartbeats.
                     beating = group.create_task(self._beat(), name="send heartbeats")
                     listening = group.create_task(self._listen(group), name="listen to the leader")
                     await ending.wait()
@@ -148,19 +143,19 @@ class MergerProcess:
             if not logged:
                 there = await self._reach(partial(no_such_run, self._redis, self._url.run))
                 log.info(
-                    "waiting: %s. Start it with `anabranch up` or `orchestrator`, or check the spelling of ?run=",
+                    "waiting: %s. Start it with `anabranch up` or `synchronizer`, or check the spelling of ?run=",
                     there,
                 )
                 logged = True
             with suppress(TimeoutError):
-                async with compat.timeout(BEAT_S):
+                async with asyncio.timeout(BEAT_S):
                     await ending.wait()
                 return False
         return True
 
     async def _leave(self) -> None:
         with suppress(*STALL):
-            async with compat.timeout(SILENT_S):
+            async with asyncio.timeout(SILENT_S):
                 await self._send(protocol.Leaving())
                 await self._redis.unlink(self._keys.merger(self.name))
 
@@ -169,7 +164,7 @@ class MergerProcess:
             await self._reach(self._one_beat)
             await asyncio.sleep(BEAT_S)
 
-    async def _reach(self, action: Callable[[], Awaitable[T]]) -> T:
+    async def _reach[T](self, action: Callable[[], Awaitable[T]]) -> T:
         return await persist(action, "reach the run", log, outages=self._outages)
 
     async def _one_beat(self) -> None:
@@ -181,7 +176,7 @@ class MergerProcess:
         data = protocol.encode_report(self.name, VERSION, report)
         await self._redis.xadd(self._keys.mergers, {FIELD: data}, maxlen=KEPT)
 
-    async def _listen(self, group: compat.TaskGroup) -> None:
+    async def _listen(self, group: asyncio.TaskGroup) -> None:
         reader = StreamReader()
         reader.follow(self._keys.merger(self.name))
         while True:

@@ -16,7 +16,6 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from anabranch import errors
-from anabranch._util import compat
 from anabranch._version import VERSION
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.status import findings
@@ -68,6 +67,7 @@ class Roster:
 
     @property
     def trouble(self) -> Finding | None:
+        """The finding about recently lost mergers, if any."""
         now = time.monotonic()
         self._missed = {name: until for name, until in self._missed.items() if now < until}
         if not self._missed:
@@ -75,6 +75,7 @@ class Roster:
         return findings.lost_merger(sorted(self._missed), len(self._seen_at))
 
     async def begin(self) -> None:
+        """Discover the live mergers and start listening."""
         context = self._context
         cursor, reports = await context.persist(self._recent_reports, "discover mergers")
         reader = StreamReader()
@@ -105,6 +106,7 @@ class Roster:
         return None
 
     def notify(self, fragment: int, request: Request) -> None:
+        """Send a request that needs no reply."""
         name = self._places.get(fragment)
         if name is not None:
             self._context.spawn(self._send(name, 0, request), "tell a merger")
@@ -113,7 +115,7 @@ class Roster:
         """Ask each merger until one succeeds. After total data loss, this waits briefly for them to report again."""
         asked = set[str]()
         with suppress(TimeoutError):
-            async with compat.timeout(SILENT_S) as patience:
+            async with asyncio.timeout(SILENT_S) as patience:
                 while True:
                     self._joined.clear()
                     for name in [name for name in self._seen_at if name not in asked]:
@@ -169,7 +171,7 @@ class Roster:
     def _receive(self, fields: Mapping[bytes, bytes], now: float) -> None:
         try:
             name, release, report = protocol.decode_report(fields)
-        except (errors.MalformedMessage, LookupError, TypeError, ValueError):
+        except errors.MalformedMessage, LookupError, TypeError, ValueError:
             log.warning("ignoring a malformed merger message on %s", self._context.keys.mergers)
             return
         if release != VERSION:
@@ -216,6 +218,7 @@ class Roster:
         return loads
 
     def _place(self, fragment: int) -> str | None:
+        """Return a fragment's merger, assigning the least loaded one if it has none."""
         if fragment not in self._places and self._seen_at:
             loads = self._loads()
             self._places[fragment] = min(loads, key=lambda name: (loads[name], name))

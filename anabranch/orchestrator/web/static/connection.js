@@ -17,7 +17,7 @@ let polling = false; // the server then ends each stream after one snapshot, and
 let heardAt = 0; // performance.now() of the last status snapshot
 let lastHeard = null; // wall clock, for people
 
-/** Pass stream events to `status`, `tape` and `names`, with the id of the synchronizer instance. */
+/** Pass stream events to `status`, `events` and `names`, with the id of the synchronizer instance. */
 export function follow(takers) {
   handlers = takers;
   setInterval(() => {
@@ -47,7 +47,7 @@ function connect() {
     handlers.status(...picture);
     drawLink();
   });
-  mine.addEventListener("tape", (event) => handlers.tape(...read(event)));
+  mine.addEventListener("tape", (event) => handlers.events(...read(event)));
   mine.addEventListener("names", (event) => handlers.names(...read(event)));
   let asksAgain = false; // the server ends streams that would take a browser's last connection to it
   mine.addEventListener("again", () => (asksAgain = true));

@@ -57,6 +57,10 @@ function drawFigures(s) {
     s.rounds.abandoned ? `${whole(s.rounds.abandoned)} abandoned` : ""].filter(Boolean).join(", "));
   text($("interval"), known(pace.sync_interval_steps, (steps) => `${whole(Math.round(steps))} steps`) || "–");
   text($("interval-note"), known(s.settings, (set) => `measured; planned H = ${whole(set.inner_steps)}${set.adaptive ? ", automatic" : ""}`));
+  if (s.job?.lockstep) {
+    text($("interval"), "1 step");
+    text($("interval-note"), "in lockstep: the workers sum their gradients");
+  }
   text($("goodput"), s.goodput === null ? "–" : percent(s.goodput));
   text($("cost-name"), s.cost === null ? "Worker hours" : "Cost");
   text($("cost"), known(s.cost, (money) => money.toFixed(2)) || known(pace.worker_hours, hours) || "–");

@@ -39,6 +39,8 @@ function drawFigures({ data, host, job, progress, pace, phase, tokens, learning_
     () => make("div", {}, make("dt", { class: "isolate" }), make("dd"), make("dd", { class: "note" })), fill);
   $("progress").hidden = done === null;
   $("progress").value = done ?? 0;
+  $("method").hidden = !job?.method;
+  text($("method"), job?.method ? `In this job, ${job.method}.` : "");
 }
 
 function drawTimeShares(shares) {

@@ -4,7 +4,7 @@ import { fromZero, share } from "./axes.js";
 import { Lines, rates } from "./charts.js";
 import { $, attr, keyed, make, text } from "./dom.js";
 import { count, duration, loss, percent, term, whole } from "./format.js";
-import { makeEvent } from "./tape.js";
+import { makeEvent } from "./event_log.js";
 import { drawUnits } from "./units.js";
 import { View } from "./views.js";
 

@@ -12,7 +12,7 @@ import { drawMachines } from "./machines.js";
 import { drawSlots, forgetSlots } from "./rounds.js";
 import { drawFragments, drawLedger, drawMembers, drawServing } from "./tables.js";
 import "./tabs.js";
-import { drawEvents, readOlder, restartEvents } from "./tape.js";
+import { drawEvents, readOlder, restartEvents } from "./event_log.js";
 import { drawTimeline } from "./timeline.js";
 import { drawUnits } from "./units.js";
 
@@ -56,7 +56,7 @@ follow({
     drawData(picture);
     drawSettings(picture);
   },
-  tape(news, from) {
+  events(news, from) {
     begin(from);
     record(news);
     drawEvents();

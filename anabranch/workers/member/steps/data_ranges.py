@@ -15,12 +15,10 @@ from threading import Condition
 
 import numpy as np
 
-from anabranch._util import compat
 from anabranch._util.shuffle import Indices, item_order
 from anabranch.errors import DatasetMismatch
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import Lease
-from anabranch.queue.protocol.refusals import DataRefusal, data_refusal
 from anabranch.workers.member.updates.ledger import Ledger
 
 MAX_AT_ONCE = 64  # as many as a request may ask for (`messages.RangeRequest`)
@@ -57,6 +55,14 @@ class JobRequest:
     own_data: bool = False
 
 
+@dataclass(frozen=True)
+class DataRefusal:
+    """Why the run leases no data to a worker."""
+
+    text: str  # for people
+    run_fingerprint: str = ""  # as in `Leases`
+
+
 @dataclass(eq=False, repr=False)
 class DataFeed:
     """A worker's thread-safe queue of leased dataset ranges. Call `restart` for every incarnation."""
@@ -90,13 +96,16 @@ class DataFeed:
             self.refusal = None
 
     def drop(self) -> None:
+        """Drop all ranges at the end of an incarnation."""
         self.restart(self.ledger)
 
-    def take(self, leases: Iterable[Lease], *, exhausted: bool = False, refused: str = "") -> None:
+    def take(
+        self, leases: Iterable[Lease], *, exhausted: bool = False, refused: str = "", run_fingerprint: str = ""
+    ) -> None:
         """Accept the run's reply, ignoring leases that are already known."""
         with self._changed:
             self.exhausted = exhausted
-            self.refusal = data_refusal(refused)
+            self.refusal = DataRefusal(refused, run_fingerprint) if refused else None
             for lease in leases:
                 if (lease.first + lease.stop > self.items and not self._in_order) or lease.start >= lease.stop:
                     problem = f"range {lease.range} does not lie within the dataset's {self.items:,} items"
@@ -118,6 +127,7 @@ class DataFeed:
 
     @property
     def wanted(self) -> int:
+        """The number of ranges to ask for."""
         with self._changed:
             if self.refusal is not None:
                 return 0
@@ -246,12 +256,14 @@ class RangeRequests:
         self.begin(ledger)
 
     def begin(self, ledger: Ledger) -> None:
+        """Start requesting for a new incarnation or feed."""
         if self.feed is not None:
             self.feed.restart(ledger)
             self._wakeup.set()
             self._wake.set()
 
     def end(self) -> None:
+        """Drop the ranges of an incarnation that has ended."""
         if self.feed is not None:
             self.feed.drop()
 
@@ -265,7 +277,12 @@ class RangeRequests:
 
     def answered(self, message: messages.Leases) -> None:
         if self.feed is not None:
-            self.feed.take(message.leases, exhausted=message.exhausted, refused=message.refused)
+            self.feed.take(
+                message.leases,
+                exhausted=message.exhausted,
+                refused=message.refused,
+                run_fingerprint=message.run_fingerprint,
+            )
             self._wakeup.set()
 
     def caught_up(self, leases: Sequence[messages.Lease], *, same_timeline: bool) -> None:
@@ -296,7 +313,7 @@ class RangeRequests:
         patience_s = REPEAT_HEARTBEATS * heartbeat_s
         while True:
             try:
-                async with compat.timeout(patience_s):
+                async with asyncio.timeout(patience_s):
                     await self._wakeup.wait()
             except TimeoutError:
                 self._wake.set()

@@ -139,6 +139,7 @@ class StepSizes:
         return _BatchSizeTrial(small, large, rising=True)
 
     def record(self, size: int, seconds: float) -> None:
+        """Take in the duration of a step with `size` items, for the speed and for a running trial of two sizes."""
         self._steps += 1
         if not self._cost.accept(min(size, self.micro), seconds):
             return

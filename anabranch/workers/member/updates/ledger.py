@@ -60,10 +60,12 @@ class _FragmentAccount:
 
     @property
     def pushed_tokens(self) -> int:
+        """The tokens whose work is in the parameters and was already pushed."""
         return sum(push.tokens for push in self.pushes.values() if push.is_in_parameters)
 
     @property
     def unpushed(self) -> int:
+        """The tokens whose work is in the parameters and was not pushed yet."""
         return self.tokens - self.pushed_tokens
 
     @property
@@ -72,6 +74,7 @@ class _FragmentAccount:
 
     @property
     def awaits_outcome(self) -> bool:
+        """Whether a contribution on this version was sent and has no outcome yet."""
         return self.sent > 0 and self.settled is None
 
     @property
@@ -245,10 +248,12 @@ class Ledger:
             return self._accounts[fragment].version
 
     def tokens_since_base(self, fragment: int) -> int:
+        """Count the tokens that have changed the fragment since its base."""
         with self._lock:
             return self._accounts[fragment].tokens
 
     def max_tokens_since_base(self) -> int:
+        """Return the largest `tokens_since_base` of any fragment."""
         with self._lock:
             return max(account.tokens for account in self._accounts)
 
@@ -266,10 +271,12 @@ class Ledger:
             )
 
     def nothing_sent(self, fragment: int) -> bool:
+        """Whether nothing was sent on the fragment's present base."""
         with self._lock:
             return self._accounts[fragment].sent == 0
 
     def unsettled_bases(self, fragment: int) -> list[int]:
+        """List the bases of the contributions that have no outcome yet."""
         with self._lock:
             account = self._accounts[fragment]
             bases = list(account.in_flight)
@@ -278,6 +285,7 @@ class Ledger:
             return bases + [push.base for push in account.unsettled]
 
     def known_outcomes(self, fragment: int, *, pushed: bool = False) -> list[Outcome]:
+        """Return the recent outcomes of answers, or of pushed updates."""
         with self._lock:
             account = self._accounts[fragment]
             return list(account.push_outcomes if pushed else account.answer_outcomes)
@@ -314,6 +322,7 @@ class Ledger:
             return UnmergedWork(account.version, tokens, steps, figures, account.last_push, self._mean_boost(steps))
 
     def unpushed_tokens(self, fragment: int) -> int:
+        """Count the tokens in the parameters that were not pushed."""
         with self._lock:
             return self._accounts[fragment].unpushed
 
@@ -363,13 +372,13 @@ class Ledger:
         tokens = verdict.tokens
         with self._lock:
             account = self._accounts[verdict.fragment]
-            if verdict.parcel:
-                push = account.pushes.get(verdict.parcel)
+            if verdict.push_number:
+                push = account.pushes.get(verdict.push_number)
                 if push is None or push.has_outcome:
                     return
                 push.has_outcome = True
                 if not push.is_in_parameters:
-                    del account.pushes[verdict.parcel]
+                    del account.pushes[verdict.push_number]
             elif account.version == base and account.awaits_outcome:
                 account.settled = tokens
                 account.applied = verdict.applied
@@ -377,8 +386,8 @@ class Ledger:
                 account.discarded += max(0, sent.tokens - tokens)  # a newer update arrived too late to count
             else:
                 return
-            if verdict.parcel:
-                account.push_outcomes.append((verdict.parcel, verdict.applied, tokens))
+            if verdict.push_number:
+                account.push_outcomes.append((verdict.push_number, verdict.applied, tokens))
             else:
                 account.answer_outcomes.append((base, verdict.applied, tokens))
             if verdict.applied:

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from anabranch._util import compat
 from anabranch._util.faults import fail_at
 from anabranch._util.loops import off_loop
 from anabranch.errors import ServerError
@@ -82,7 +81,8 @@ class Outbox:
         self._waiting[item.fragment] = item
 
     async def run(self) -> None:
-        async with compat.TaskGroup() as tasks:
+        """Upload and announce the queued contributions in order, and keep their payloads alive, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._refresh(), name="outbox: refresh payloads")
             tasks.create_task(self._post_in_order(), name="outbox: post messages")
             while True:
@@ -167,7 +167,7 @@ class Outbox:
         for verdict in verdicts:
             if verdict.incarnation != self.incarnation:
                 continue
-            key = verdict.fragment, verdict.base, verdict.parcel
+            key = verdict.fragment, verdict.base, verdict.push_number
             if not verdict.applied and not self.ledger.has_outcome(*key):
                 if messages.Rejection.of(verdict.reason).is_routine:
                     level = logging.DEBUG
@@ -213,5 +213,5 @@ class Outbox:
 
     async def _discard(self, claim: messages.Claim) -> None:
         with suppress(ServerError, *STALL):  # the TTL will remove it
-            async with compat.timeout(REPLY_S):
+            async with asyncio.timeout(REPLY_S):
                 await self.payloads.delete(claim)

@@ -38,6 +38,7 @@ class EncodedDelta:
         self._lock = Lock()
 
     def data(self) -> memoryview:
+        """Return the encoded bytes. The first call may wait for the device, and encodes them if that has not."""
         with self._lock:
             if isinstance(self._delta, ComingBytes):
                 self._data = self._delta.wait()
@@ -103,6 +104,7 @@ class Outgoing:
         return scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost, self.exact_weights)
 
     def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
+        """Build the message for the uploaded payload `claim`."""
         done = self.work
         return messages.Contribution(
             incarnation=incarnation,

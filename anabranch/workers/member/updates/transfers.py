@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal
-
-from anabranch._util.system import clocks
 
 SAMPLES_KEPT = 4  # samples per direction; the minimum counts, which filters out outages and CPU stalls
 MIN_SAMPLES = 2
@@ -30,7 +29,7 @@ class Transfers:
     def measured(self, way: Way, size: int) -> Iterator[None]:
         """Time one transfer. Failed transfers are ignored."""
         if not self._under_way[way]:
-            self._began[way] = clocks.monotonic()
+            self._began[way] = time.monotonic()
             self._moved[way] = 0
         self._under_way[way] += 1
         try:
@@ -39,7 +38,7 @@ class Transfers:
         finally:
             self._under_way[way] -= 1
             if not self._under_way[way] and self._moved[way] >= MIN_FRAGMENT_SHARE * self._average:
-                passed = clocks.monotonic() - self._began[way]
+                passed = time.monotonic() - self._began[way]
                 self._samples[way].append(passed * self._average / self._moved[way])
 
     @property

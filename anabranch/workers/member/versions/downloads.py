@@ -14,7 +14,6 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
-from anabranch._util import compat
 from anabranch._util.loops import in_daemon_thread, off_loop
 from anabranch.errors import BlobMissing, PayloadError
 from anabranch.merge.codecs import Codec, codec_named, decode, encoded_bytes
@@ -49,7 +48,7 @@ class Fetcher:
     fragments: Sequence[Fragment]
     newest: Callable[[int], Awaitable[FragmentRecord | None]]  # reads a fragment's record from `state`
     deliver: Callable[[NewVersion], None]
-    tasks: compat.TaskGroup
+    tasks: asyncio.TaskGroup
     superseded_ttl_s: float
     transfers: Transfers
     differences: bool = False  # whether the run publishes them
@@ -97,6 +96,7 @@ class Fetcher:
             self._begin(fragment)
 
     async def done(self, within_s: float) -> None:
+        """Wait at most `within_s` for the running downloads."""
         if self._running:
             await asyncio.wait(self._running.values(), timeout=within_s)
 

@@ -17,12 +17,10 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from functools import partial
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any, Self
 
 from redis.exceptions import RedisError
 
-from anabranch._util import compat
-from anabranch._util.compat import BaseExceptionGroup, Self
 from anabranch._util.loops import end_tasks, leaf, run_async
 from anabranch.errors import BlobMissing, ServerError
 from anabranch.merge.codecs import codec_named, decode, encode
@@ -45,10 +43,9 @@ POLL_S = 0.05
 SMALL_FRAGMENT_ELEMENTS = 1 << 22  # Up to this size, round trips are much of a fragment's time,
 SMALL_FRAGMENTS_AT_ONCE = 3  # so that it pays to fetch several.
 
-T = TypeVar("T")
-
 
 def report_local_model(reason: str, level: int = logging.WARNING) -> None:
+    """Log why the worker does not end on the global model."""
     log.log(level, "the local model is not the run's global model (%s); use `anabranch export` to get that", reason)
 
 
@@ -108,7 +105,7 @@ class _Reader:
         self._closing.set_result(None)
         self._thread.join(ANSWER_S)
 
-    def begin(self, work: Callable[[RunConnection], Awaitable[T]]) -> Future[T]:
+    def begin[T](self, work: Callable[[RunConnection], Awaitable[T]]) -> Future[T]:
         loop = self._loop.result()
         return asyncio.run_coroutine_threadsafe(self._do(work), loop)
 
@@ -128,12 +125,12 @@ class _Reader:
             await asyncio.wrap_future(self._closing)
             await end_tasks(*asyncio.all_tasks() - {asyncio.current_task()})
 
-    async def _do(self, work: Callable[[RunConnection], Awaitable[T]]) -> T:
+    async def _do[T](self, work: Callable[[RunConnection], Awaitable[T]]) -> T:
         """Each piece of work checks the run again, because a host may go on to its next job at any time."""
         connection = self._connection
         try:
-            async with compat.timeout(self._deadline - time.monotonic()) as limit:
-                async with compat.timeout(ANSWER_S):
+            async with asyncio.timeout(self._deadline - time.monotonic()) as limit:
+                async with asyncio.timeout(ANSWER_S):
                     record = await read_run(connection.redis, connection.keys)
                 if record is None or not record.defines_same(self._joined):
                     raise ServerError("the server no longer has this run")

@@ -30,7 +30,6 @@ from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.versions.adoption import Float32, ParameterStore
 from anabranch.workers.member.versions.warm_start import Post
 
-HEAD_START_SCHEMA = 7  # the first message schema with head starts and with uploads in half precision
 HEAD_START_S = 2.0  # of uploading, after which the script begins to train
 LARGE_MODEL_PARAMETERS = (
     1 << 19
@@ -167,16 +166,13 @@ class InitialUpload:
         return claim.owner != self.connection.name and not await self.connection.persist(has, "look for a fragment")
 
     def _encoded(self, fragment: Fragment) -> tuple[memoryview, Codec]:
-        weights = self.weights.read(self.store, fragment)
-        if self.record.schema >= HEAD_START_SCHEMA:
-            return smallest(weights, fragment.exact)
-        return (encode("fp32", weights), "fp32")
+        return smallest(self.weights.read(self.store, fragment), fragment.exact)
 
     async def start_ahead(self, adopt: Adopt, description: Mapping[str, Any]) -> None:
         """If the upload is slow, await `adopt` for each fragment of the version that the run is going to publish."""
         if sum(fragment.size for fragment in self.layout.fragments) < LARGE_MODEL_PARAMETERS:
             await asyncio.sleep(HEAD_START_S)
-        if self.record.schema >= HEAD_START_SCHEMA and not self.is_contested:
+        if not self.is_contested:
             await self._adopt(adopt, *await self._own_model(description))
 
     async def follow_ahead(self, adopt: Adopt, description: Mapping[str, Any]) -> None:

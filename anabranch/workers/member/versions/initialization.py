@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from anabranch._util import compat
 from anabranch.errors import MessageError
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunView
@@ -35,7 +34,7 @@ class Initialization:
     learner: Learner
     fetcher: Fetcher
     post: Post
-    tasks: compat.TaskGroup
+    tasks: asyncio.TaskGroup
     has_model: bool = field(default=False, init=False)  # whether the run has one
     is_in_job: bool = field(default=False, init=False)  # Until then, the run may still forget a head start's job.
     _offering: asyncio.Task[None] | None = field(default=None, init=False)

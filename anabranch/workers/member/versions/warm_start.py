@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from anabranch._util import compat
 from anabranch.errors import MalformedMessage, PayloadError
 from anabranch.merge.fragments import Fragment
 from anabranch.queue.protocol import messages
@@ -92,6 +91,7 @@ class WarmStart:
     # --- as a joiner --------------------------------------------------------------------------------------
 
     def receive(self, message: messages.SendState | messages.PeerState) -> None:
+        """Take a message about optimizer states from the broadcast."""
         match message:
             case messages.SendState(to=to) if to == self._incarnation:
                 self._asked.setdefault(message.incarnation, 0)
@@ -107,7 +107,7 @@ class WarmStart:
         for _ in range(TRIES):
             await self._post(messages.StateRequest(incarnation=self._incarnation, not_from=list(self._not_from)))
             try:
-                async with compat.timeout(PATIENCE_S):
+                async with asyncio.timeout(PATIENCE_S):
                     offer = await self._offers.get()
             except TimeoutError:
                 self._note_silence()
@@ -189,6 +189,7 @@ class WarmStart:
         self._work.put_nowait(state)
 
     async def serve(self) -> None:
+        """Answer state requests until cancelled."""
         while True:
             reason = await self._prepare()
             self._busy = False
@@ -208,7 +209,7 @@ class WarmStart:
         if isinstance(state, str):
             return state[: messages.REASON_LIMIT]
         try:
-            async with compat.timeout(UPLOAD_S):  # and no second try: training does not depend on it
+            async with asyncio.timeout(UPLOAD_S):  # and no second try: training does not depend on it
                 claims: list[messages.Claim] = []
                 while (part := await asyncio.to_thread(next, state, None)) is not None:
                     claims.append(await self._upload(part, PART_CODEC))

@@ -32,9 +32,17 @@ data = torch.load("data/pictures.pt")
 training = DataLoader(TensorDataset(*data["training"]), 64, shuffle=True)
 validation = DataLoader(TensorDataset(*data["validation"]), 250)
 model = Net(
-    nn.Conv2d(1, 16, 3, 2), nn.BatchNorm2d(16), nn.ReLU(), nn.Conv2d(16, 32, 3, 2), nn.BatchNorm2d(32), nn.ReLU(),
-    nn.Flatten(), nn.Linear(1152, 64), nn.ReLU(), nn.Linear(64, 10),
-)  # fmt: skip
+    nn.Conv2d(1, 16, 3, 2),
+    nn.BatchNorm2d(16),
+    nn.ReLU(),
+    nn.Conv2d(16, 32, 3, 2),
+    nn.BatchNorm2d(32),
+    nn.ReLU(),
+    nn.Flatten(),
+    nn.Linear(1152, 64),
+    nn.ReLU(),
+    nn.Linear(64, 10),
+)
 criterion = nn.CrossEntropyLoss()
 if "--score" in sys.argv:
     model.load_state_dict(torch.load("best.pt"))

@@ -34,10 +34,20 @@ model.bert.embeddings.requires_grad_(False)
 model.bert.encoder.layer[:4].requires_grad_(False)
 model.classifier.register_forward_pre_hook(take_time)
 settings = transformers.TrainingArguments(
-    "out", max_steps=800, per_device_train_batch_size=16, per_device_eval_batch_size=64, learning_rate=5e-4,
-    eval_strategy="steps", eval_steps=50, save_steps=50, save_total_limit=2, load_best_model_at_end=True,
-    seed=witness.SEED, report_to="none", disable_tqdm=True,
-)  # fmt: skip
+    "out",
+    max_steps=800,
+    per_device_train_batch_size=16,
+    per_device_eval_batch_size=64,
+    learning_rate=5e-4,
+    eval_strategy="steps",
+    eval_steps=50,
+    save_steps=50,
+    save_total_limit=2,
+    load_best_model_at_end=True,
+    seed=witness.SEED,
+    report_to="none",
+    disable_tqdm=True,
+)
 trainer = transformers.Trainer(
     model, settings, train_dataset=encoded("train"), eval_dataset=encoded("test"), processing_class=tokenizer
 )

@@ -1,5 +1,6 @@
 """A script with Lightning."""
 
+import multiprocessing
 from datetime import timedelta
 from pathlib import Path
 
@@ -229,4 +230,5 @@ def main(options, machine):
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # Under `-m`, every other kind of process imports the trainer again.
     main(*from_command_line())

@@ -1,5 +1,6 @@
 """A script with the Trainer of transformers."""
 
+import multiprocessing
 from pathlib import Path
 
 import transformers
@@ -150,4 +151,5 @@ def main(options, machine):
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # Under `-m`, every other kind of process imports the trainer again.
     main(*from_command_line())

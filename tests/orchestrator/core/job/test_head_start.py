@@ -32,9 +32,15 @@ def waiting(**steps):
 def ask(bench, name, start=0, initial=None):
     """Return the leases that a request gets."""
     request = RangeRequest(
-        incarnation=bench.puppets[name].incarnation, items=800, fingerprint="0" * 16, wanted=64, after=0,
-        recipe=JobRecipe(steps=100, batch=BATCH, start=start), capacity=CAPACITY, initial=initial,
-    )  # fmt: skip
+        incarnation=bench.puppets[name].incarnation,
+        items=800,
+        fingerprint="0" * 16,
+        wanted=64,
+        after=0,
+        recipe=JobRecipe(steps=100, batch=BATCH, start=start),
+        capacity=CAPACITY,
+        initial=initial,
+    )
     return [lease for message in told(Leases, bench.say(name, request)) for lease in message.leases]
 
 

@@ -46,9 +46,14 @@ class Job:
             for number, part in job.batches.items():
                 speed = part / (self.fixed + (1 - self.fixed) * part / BATCH)
                 self.state.members[number].capacity = Capacity(
-                    least=self.least, most=BATCH, grain=1, items_per_s=speed, alone_per_s=BATCH,
-                    noise=self.noise * BATCH, rate_headroom=self.headroom,
-                )  # fmt: skip
+                    least=self.least,
+                    most=BATCH,
+                    grain=1,
+                    items_per_s=speed,
+                    alone_per_s=BATCH,
+                    noise=self.noise * BATCH,
+                    rate_headroom=self.headroom,
+                )
             job.settled += 4 * BATCH
             self.review()
         [part] = set(job.batches.values())

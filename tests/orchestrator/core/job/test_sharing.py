@@ -111,8 +111,11 @@ def test_progress_survives_a_new_leader_that_has_older_heartbeats():
             stored_state.core_record(state, engine.now),
             [stored_state.member_record(member, engine.now) for member in state.members.values()],
             {number: member.account for number, member in state.members.items()},
-            spec=state.spec, nonce="next", broadcast=engine.broadcast, now=engine.now,
-        )  # fmt: skip
+            spec=state.spec,
+            nonce="next",
+            broadcast=engine.broadcast,
+            now=engine.now,
+        )
         for member in copy.members.values():
             for lease in member.leases.values():
                 lease.delivered = lease.settled

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from anabranch.orchestrator.core.status.view import view
-from anabranch.spec import RunSpec, parse_stored
 from tests.support.core.job_fleet import Fleet
 
 FRAGMENTS, WORKERS = 8, 3
@@ -99,7 +98,3 @@ def test_a_worker_whose_downloads_hang_delays_rounds_only_to_the_usual_h():
 def test_transfers_share_a_simulated_link():
     fleet = started(link_s=5.0, rounds={"inner_steps": 8})
     assert 0 < sum(merges(fleet, 100)) <= WORKERS * (100 / 5.0 + 1)
-
-
-def test_an_existing_run_keeps_its_lowest_h():
-    assert parse_stored(RunSpec().to_wire(7)).job.min_inner_steps == 8

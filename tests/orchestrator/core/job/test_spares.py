@@ -3,7 +3,6 @@
 import pytest
 
 from anabranch.engines import spares as notices
-from anabranch.spec import RunSpec, parse_stored
 from benchmarks.quality import job_world
 from tests.support.core.job_fleet import Fleet
 
@@ -99,10 +98,6 @@ def test_spares_train_again_and_every_worker_tells_its_user(change, monkeypatch)
     assert len(world.state.job.batches) == 2
     for line, words in zip(lines, ["This worker is a spare", "This worker trains", "no longer a spare"], strict=True):
         assert words in line
-
-
-def test_an_existing_run_keeps_all_its_workers():
-    assert not parse_stored(RunSpec().to_wire(7)).job.spares
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from anabranch.orchestrator.core.members.deferral import (
 )
 from anabranch.orchestrator.core.state import Serving, State
 from anabranch.orchestrator.core.status.view import view
-from anabranch.orchestrator.reporting.tape import tape_event
+from anabranch.orchestrator.reporting.event_log import logged_event
 from anabranch.queue.protocol.messages import Call, Load, Merged
 from anabranch.spec import ServingSpec, parse_spec
 from tests.support.core.bench import Bench, make_spec, only
@@ -93,8 +93,9 @@ def test_what_each_policy_does(policy: str, credit: float, others: dict[str, flo
 
 def test_a_schedule_is_kept_and_begins_anew() -> None:
     settings = ServingSpec(policy="schedule", schedule=(5.0, 30.0), schedule_period_s=40.0)
-    taken = [t for t in range(1, 120) if POLICIES["schedule"](
-        Opportunity(0, 0, 0, 0, 0, t - 1.0, float(t)), settings)]  # fmt: skip
+    taken = [
+        t for t in range(1, 120) if POLICIES["schedule"](Opportunity(0, 0, 0, 0, 0, t - 1.0, float(t)), settings)
+    ]
     assert taken == [5, 30, 45, 70, 85, 110]
 
 
@@ -249,7 +250,7 @@ class Beside(Bench):
 
     def told(self) -> list[tuple[str, str]]:
         """Kind and reason of each event about that, all of which name it."""
-        events = [event for each in self.log if (event := tape_event(each)) is not None]
+        events = [event for each in self.log if (event := logged_event(each)) is not None]
         found = [event for event in events if event["kind"] in ("deferred", "recalled")]
         assert {(event["incarnation"], event["name"]) for event in found} == {(1, "a")}
         return [(event["kind"], event["reason"]) for event in found]

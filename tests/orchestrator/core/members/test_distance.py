@@ -70,7 +70,7 @@ def test_its_steps_make_no_round_due():
     assert told(Call, bench.steps(near0=4))
 
 
-def test_a_parcel_is_merged_into_the_version_that_stands_when_it_is_here():
+def test_a_push_is_merged_into_the_version_that_stands_when_it_is_here():
     bench = fleet()
     settled(bench)
     puppet = bench.puppets["far0"]
@@ -81,7 +81,7 @@ def test_a_parcel_is_merged_into_the_version_that_stands_when_it_is_here():
     assert not only(do.Merge, bench.fetched(old)), "it waits for the next round"
     merged = [m for _ in range(2) for m in told(Merged, turn(bench, near0=2)) if m.fragment == 0]
     verdicts = {v.incarnation: v for v in merged[0].verdicts}
-    assert (verdicts[puppet.incarnation].parcel, verdicts[puppet.incarnation].applied) == (1, True)
+    assert (verdicts[puppet.incarnation].push_number, verdicts[puppet.incarnation].applied) == (1, True)
     assert bench.state.members[puppet.incarnation].account.applied[0] >= 900
     [order] = [order for order in only(do.Merge, bench.log) if old in [offer for offer, _ in order.parts]]
     weights = {offer.sender: weight for offer, weight in order.parts}
@@ -96,12 +96,14 @@ def test_one_that_comes_while_a_merge_is_under_way_waits_for_the_next():
     order = one(do.Merge, bench.contribute("near0", fragment))
     bench.contribute("far0", fragment, parcel=1)
     bench.merge(order)
-    assert [offer.message.parcel for offer in bench.state.fragments[fragment].in_hand.values()] == [1]
+    assert [offer.message.push_number for offer in bench.state.fragments[fragment].in_hand.values()] == [1]
     said = [*turn(bench, near0=2), *turn(bench, near0=2)]
-    assert [v.parcel for m in told(Merged, said) if m.fragment == fragment for v in m.verdicts if v.parcel] == [1]
+    assert [
+        v.push_number for m in told(Merged, said) if m.fragment == fragment for v in m.verdicts if v.push_number
+    ] == [1]
 
 
-def test_a_parcel_gets_one_outcome_however_often_it_comes():
+def test_a_push_gets_one_outcome_however_often_it_comes():
     bench = fleet()
     settled(bench)
     first = bench.offer("far0", 0, parcel=1)
@@ -109,34 +111,34 @@ def test_a_parcel_gets_one_outcome_however_often_it_comes():
         bench.send_offer(offer)
     assert [o.entry for o in bench.state.members[first.message.incarnation].fetching.values()] == [again.entry]
     [resend] = told(Resend, bench.fetch_failed(again, "it ran out", gone=True))
-    assert (resend.fragment, resend.base, resend.parcel) == again.message.key
+    assert (resend.fragment, resend.base, resend.push_number) == again.message.key
     refused = bench.offer("far0", 0, parcel=1)
     bench.send_offer(refused)
     [verdict] = told_one(Verdicts, bench.fetch_failed(refused, "not finite")).verdicts
-    assert (verdict.parcel, verdict.applied, verdict.tokens) == (1, False, refused.message.tokens)
+    assert (verdict.push_number, verdict.applied, verdict.tokens) == (1, False, refused.message.tokens)
     account = bench.state.members[first.message.incarnation].account
     rejected = account.rejected[0]
     [once_more] = told_one(Verdicts, bench.contribute("far0", 0, parcel=1)).verdicts
     assert (once_more.reason, account.rejected[0]) == ("outcome repeated", rejected)
 
 
-def test_who_reads_the_run_anew_finds_the_outcomes_of_its_parcels():
+def test_who_reads_the_run_anew_finds_the_outcomes_of_its_pushes():
     bench = fleet()
     settled(bench)
     refused = bench.offer("far0", 0, parcel=1)
     bench.send_offer(refused)
     [verdict] = told_one(Verdicts, bench.fetch_failed(refused, "not finite")).verdicts
     shown = own(bench.state.members[refused.message.incarnation], bench.state).outcomes
-    assert [v for v in shown if v.parcel] == [verdict.model_copy(update={"reason": ""})]
+    assert [v for v in shown if v.push_number] == [verdict.model_copy(update={"reason": ""})]
 
 
-def test_an_answer_does_not_push_a_parcel_out():
+def test_an_answer_does_not_push_a_push_out():
     bench = fleet()
     settled(bench)
     bench.contribute("far0", 0, parcel=1)
     said = bench.contribute("far0", 0)
     assert "is waiting to be merged" in note("rejected", said).reason
-    assert [offer.message.parcel for offer in bench.state.fragments[0].in_hand.values()] == [1]
+    assert [offer.message.push_number for offer in bench.state.fragments[0].in_hand.values()] == [1]
 
 
 @pytest.mark.parametrize(
@@ -161,7 +163,7 @@ def test_it_is_called_again_once_the_others_are_gone():
 
 
 def test_who_is_taken_for_gone_is_told_to_send_no_more_and_its_ledger_is_closed():
-    """Its heartbeats do not come through, but its parcels do."""
+    """Its heartbeats do not come through, but its pushes do."""
     bench = fleet()
     settled(bench)
     bench.puppets["far0"].silent = True

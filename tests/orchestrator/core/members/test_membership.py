@@ -45,9 +45,9 @@ def test_the_first_worker_is_welcomed_and_asked_for_version_0() -> None:
     assert one(do.Consume, result).sender == "first"
 
 
-def test_the_tape_says_what_joined() -> None:
+def test_the_event_log_says_what_joined() -> None:
     [tell] = only(do.Send, Bench().join("box", label="A100", device="cuda:0", role="evaluator"))
-    assert (tell.on_tape, tell.reason) == ("joined", "evaluator box joined (A100)")
+    assert (tell.logged_as, tell.reason) == ("joined", "evaluator box joined (A100)")
     assert tell.details == {"role": "evaluator", "label": "A100", "device": "cuda:0"}
 
 
@@ -676,7 +676,7 @@ def test_the_interval_may_be_longer_later_in_the_run() -> None:
         said = merge_once(bench)
     changed = [(change.key, change.value) for change in told(msg.Setting, said)]
     assert changed == [("rounds.inner_steps", 16), ("rounds.later_inner_steps", None)]
-    assert {tell.reason for tell in only(do.Send, said) if tell.on_tape == "set"} == {"400 tokens are merged"}
+    assert {tell.reason for tell in only(do.Send, said) if tell.logged_as == "set"} == {"400 tokens are merged"}
     command(bench, "set", "rounds.inner_steps", 4)  # an operator knows better
     assert not told(msg.Setting, merge_once(bench))
     assert bench.state.spec.rounds.inner_steps == 4

@@ -48,7 +48,7 @@ def test_the_peer_with_most_steps_is_asked(bench: Bench) -> None:
     assert order.to == bench.puppets["joiner"].incarnation
     assert one(do.Consume, said).sender == "joiner"
     tell = one(do.Send, said)
-    assert (tell.on_tape, tell.reason) == ("state asked", "joiner starts with the optimizer state of b")
+    assert (tell.logged_as, tell.reason) == ("state asked", "joiner starts with the optimizer state of b")
 
 
 def test_who_could_not_help_is_not_asked_again(bench: Bench) -> None:
@@ -82,7 +82,7 @@ def test_an_answer_is_passed_on_once(bench: Bench) -> None:
     ask(bench, "joiner")
     answer = give(bench, "b", "joiner")
     tell = one(do.Send, answer)
-    assert (tell.on_tape, tell.reason) == ("state given", "optimizer state of b for joiner")
+    assert (tell.logged_as, tell.reason) == ("state given", "optimizer state of b for joiner")
     assert one(do.Consume, answer).sender == "b"
     said = told_one(msg.PeerState, answer)
     assert (said.claim, said.reason) == (claim("b"), "")

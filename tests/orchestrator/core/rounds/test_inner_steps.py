@@ -32,7 +32,7 @@ def test_fast_networks_get_frequent_versions():
     assert not told(Setting, bench.log)
 
 
-def test_where_all_are_on_slow_networks_versions_live_longer_and_the_tape_says_why():
+def test_where_all_are_on_slow_networks_versions_live_longer_and_the_event_log_says_why():
     bench = fleet(1.5, 1.5, 1.5)
     assert chosen(bench) == 16
     changes = [tell for tell in only(do.Send, bench.log) if isinstance(tell.message, Setting)]
@@ -90,6 +90,8 @@ def test_one_slow_machine_among_many_changes_nothing():
 @pytest.mark.slow
 def test_once_the_slow_ones_have_left_it_goes_back():
     bench = fleet(*[1.5] * 4, 0.01)
+    # `cycle` reports steps in bursts. The limit on speed would put off some of them, and their rounds with them.
+    bench.command("set", "limits.speed_factor", None)
     assert chosen(bench) > 12
     for name in ("w0", "w1", "w2", "w3"):
         bench.puppets[name].silent = True

@@ -100,7 +100,7 @@ def test_grace_follows_the_moving_averages() -> None:
     assert timer.after_s == pytest.approx(0.8 * (2 * 8 * 0.15625 - 0.375 - 0.25))
 
 
-def test_the_tape_says_of_a_merge_how_long_each_part_took_and_what_each_weighed() -> None:
+def test_the_event_log_says_of_a_merge_how_long_each_part_took_and_what_each_weighed() -> None:
     bench = Bench(make_spec(grace_cap_s=10.0, grace_factor=1.0, inner_steps=16))
     for name in ("a", "b", "c"):
         bench.worker(name)
@@ -110,7 +110,7 @@ def test_the_tape_says_of_a_merge_how_long_each_part_took_and_what_each_weighed(
     bench.elapse(0.25)
     bench.contribute("b")
     order = one(do.Merge, bench.elapse(3.0))  # the window is over 1.5 s after the quorum
-    [merged] = [tell for tell in only(do.Send, bench.merge(order)) if tell.on_tape == "merged"]
+    [merged] = [tell for tell in only(do.Send, bench.merge(order)) if tell.logged_as == "merged"]
     assert merged.reason == "grace expired after 2.00 s: 2 of 3, without c"
     tokens, steps = 9 * TOKENS, 9
     weights = [[number, tokens, steps, token_weight(tokens, steps)] for number in (1, 2)]

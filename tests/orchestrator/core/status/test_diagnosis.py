@@ -15,10 +15,10 @@ from anabranch.orchestrator.core.rounds import eligibility, standstill
 from anabranch.orchestrator.core.state import LeasedRange
 from anabranch.orchestrator.core.status import diagnosis, findings, goodput
 from anabranch.orchestrator.core.status.findings import KINDS, Finding
+from anabranch.orchestrator.reporting.event_log import EventLog
 from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.overview import current_status
 from anabranch.orchestrator.reporting.replicas import Replicas
-from anabranch.orchestrator.reporting.tape import Tape
 from tests.support.core.bench import Bench, make_spec, one, only
 
 RUNBOOK = Path(__file__).parents[4] / "docs/reference/runbook.md"
@@ -192,7 +192,7 @@ def below_quorum() -> Bench:
         (lambda: joining("ada", "bob"), "joining", "ada and bob join; a new worker downloads"),
         (below_quorum, "below quorum", "quorum 2/4; needs 2 more workers to merge: start some, or anabranch set "),
     ],
-)  # fmt: skip
+)
 def test_why_it_does_not_go_on(situation: Callable[[], Bench], kind: str, says: str) -> None:
     bench = situation()
     first = diagnosis.findings(bench.state, bench.now)[0]
@@ -611,7 +611,7 @@ def test_whoever_merged_and_is_gone_is_named_with_who_does_it_now() -> None:
     assert [findings.lost_merger(names, left).says for names, left in ((["a"], 0), (["a", "b"], 1))] == [
         "a is gone: the synchronizer takes over its fragments",
         "a and b are gone: other mergers take over their fragments",
-    ]  # fmt: skip
+    ]
     assert findings.standby(None) == findings.no_status()
 
 
@@ -636,10 +636,12 @@ def test_books_that_do_not_add_up() -> None:
 def test_a_loss_that_rises_again_and_again() -> None:
     bench = pair()
     bench.state.heldout = [(0, 5.0), (1, 3.0), (2, 3.5), (3, 3.6), (4, 4.0)]
-    assert said(bench) == {"rising loss": (
-        "the held-out loss is rising: 4.000 now, 3.000 at best; lower the learning rate, or go back to a checkpoint: "
-        "anabranch restore"
-    )}  # fmt: skip
+    assert said(bench) == {
+        "rising loss": (
+            "the held-out loss is rising: 4.000 now, 3.000 at best; lower the learning rate, or go back to a "
+            "checkpoint: anabranch restore"
+        )
+    }
     bench.state.heldout += [(5, 3.1)]
     assert said(bench) == {}
     bench.state.heldout += [(6, 4.0)]
@@ -668,9 +670,9 @@ def test_a_checkpoint_that_is_not_written_is_said_until_one_is() -> None:
 def test_nobody_who_measures_is_said_once_there_is_something_to_measure() -> None:
     bench = pair()
     bench.state.counts["all arrived"] = diagnosis.MERGES_UNTIL_EVALUATION
-    assert said(bench) == {"no evaluator": (
-        "no evaluator measures the held-out loss; start one: anabranch evaluator URL"
-    )}  # fmt: skip
+    assert said(bench) == {
+        "no evaluator": ("no evaluator measures the held-out loss; start one: anabranch evaluator URL")
+    }
     assert KINDS["no evaluator"] == "quiet"
 
 
@@ -696,8 +698,12 @@ def test_advice_names_the_run(address: str, says: str) -> None:
 
 def test_many_names_are_some_names() -> None:
     assert [findings.several(list("abcdef")[:n]) for n in (1, 2, 3, 4, 6)] == [
-        "a", "a and b", "a, b and c", "a, b, c and 1 other", "a, b, c and 3 others",
-    ]  # fmt: skip
+        "a",
+        "a and b",
+        "a, b and c",
+        "a, b, c and 1 other",
+        "a, b, c and 3 others",
+    ]
 
 
 def test_the_most_important_comes_first_and_the_run_itself_before_its_members() -> None:
@@ -733,6 +739,6 @@ def test_what_the_core_cannot_see_stands_before_what_is_only_worth_knowing() -> 
     bench = pair()
     bench.state.counts["all arrived"] = diagnosis.MERGES_UNTIL_EVALUATION
     shown = current_status(
-        bench.state, bench.now, Tape(None), RunHistory(), Replicas(), findings.lost_merger(["box"], 1)
+        bench.state, bench.now, EventLog(None), RunHistory(), Replicas(), findings.lost_merger(["box"], 1)
     )
     assert [finding["kind"] for finding in shown["findings"]] == ["lost merger", "no evaluator"]

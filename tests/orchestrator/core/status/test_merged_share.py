@@ -31,8 +31,12 @@ class Cycles:
             made = bench.contribute("a", fragment)
             offer = bench.offer("b", fragment)
             if answers:
-                made += [i for fetch in bench.send_offer(offer) if isinstance(fetch, do.Fetch)
-                         for i in bench.fetched(fetch.offer)]  # fmt: skip
+                made += [
+                    i
+                    for fetch in bench.send_offer(offer)
+                    if isinstance(fetch, do.Fetch)
+                    for i in bench.fetched(fetch.offer)
+                ]
             else:
                 made += bench.elapse(20.0)  # its grace window, or its deadline
             bench.merge(one(do.Merge, made))

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from anabranch._util import compat
 from anabranch._util.shuffle import item_order
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Lease, Leases, RangeRequest
@@ -216,7 +215,7 @@ def test_nobody_is_too_fast_for_a_request(bench: Bench, monkeypatch: pytest.Monk
 async def test_ranges_are_asked_for_until_there_is_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     """And less often once it was that there are none."""
     bench, requests, asked, patience = Bench(), RangeRequests(), list[Any](), list[float]()
-    timeout = compat.timeout
+    timeout = asyncio.timeout
 
     def at_once(seconds: float) -> Any:
         patience.append(seconds)
@@ -232,7 +231,7 @@ async def test_ranges_are_asked_for_until_there_is_an_answer(monkeypatch: pytest
         if (answer := answers.get(len(asked))) is not None:
             requests.answered(answer)
 
-    monkeypatch.setattr(compat, "timeout", at_once)
+    monkeypatch.setattr(asyncio, "timeout", at_once)
     requests.use(bench.feed, bench.ledger)
     asking = asyncio.create_task(requests.ask(7, post, heartbeat_s=2.0), name="ask")
     await wait_until(lambda: len(patience) == 5, "it has what it needs")

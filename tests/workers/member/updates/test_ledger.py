@@ -487,10 +487,10 @@ def test_the_last_outcomes_are_kept_as_they_were_told(ledger):
             ledger.adopt(0, base + 1)
     assert ledger.known_outcomes(0) == [(base, base % 2 == 0, 10 + base) for base in range(2, 10)]
     ledger.step(5)
-    parcel = ledger.take_push(0).push
+    push = ledger.take_push(0).push
     for _ in range(2):
-        ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=10, applied=True, tokens=5, parcel=parcel))
-    assert ledger.known_outcomes(0, pushed=True) == [(parcel, True, 5)]
+        ledger.record_outcome(Verdict(incarnation=1, fragment=0, base=10, applied=True, tokens=5, parcel=push))
+    assert ledger.known_outcomes(0, pushed=True) == [(push, True, 5)]
     assert len(ledger.known_outcomes(0)) == 8
 
 
@@ -515,7 +515,7 @@ def test_steps_that_an_error_leaves_unsent_are_not_settled(ledger: Ledger, has_s
     assert held(ledger) == ledger.final_range_progress() == [RangeProgress(number=1, delivered=6, settled=settled)]
 
 
-def test_data_of_a_parcel_is_settled_with_its_outcome(ledger: Ledger) -> None:
+def test_data_of_a_push_is_settled_with_its_outcome(ledger: Ledger) -> None:
     ledger.lease(lease())
     ledger.deliver(1, 4)
     ledger.step(100)

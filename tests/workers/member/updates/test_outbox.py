@@ -205,18 +205,29 @@ def test_what_is_handed_over_is_said_whole() -> None:
     encoded = EncodedDelta("fp32", np.zeros(4, np.float32))
     outgoing = Outgoing(2, 8, "0-x", b"d" * 32, work, 1.5, encoded, needed_again=True)
     assert outgoing.message(OURS, claim) == messages.Contribution(
-        incarnation=OURS, fragment=2, timeline="0-x", base=4, base_digest=b"d" * 32, round=8, tokens=70, steps=3,
-        loss=1.5, figures=figures, claim=claim, parcel=5,
-    )  # fmt: skip
+        incarnation=OURS,
+        fragment=2,
+        timeline="0-x",
+        base=4,
+        base_digest=b"d" * 32,
+        round=8,
+        tokens=70,
+        steps=3,
+        loss=1.5,
+        figures=figures,
+        claim=claim,
+        parcel=5,
+    )
     call = messages.Call(round=8, fragment=2, timeline="0-x", base=4, called=[OURS])
     said = messages.Decline(incarnation=OURS, fragment=2, round=8, reason="too late")
     assert DeclinedCall(call, "too late").message(OURS) == said
 
 
 @pytest.mark.parametrize(
-    ("gone", "kept", "said"), [(False, False, 2), (True, True, 2), (True, False, 1)],
+    ("gone", "kept", "said"),
+    [(False, False, 2), (True, True, 2), (True, False, 1)],
     ids=["its message was lost", "all of it was lost", "nobody has it any more"],
-)  # fmt: skip
+)
 async def test_after_a_gap_what_has_no_outcome_is_sent_again(gone: bool, kept: bool, said: int) -> None:
     async with desk(600.0) as it:
         it.contribute(kept=kept)

@@ -1,6 +1,7 @@
 """How long a fragment is on a worker's network, by what it moved lately."""
 
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +14,7 @@ def clock(monkeypatch):
     class Clock:
         now = 0.0
 
-    monkeypatch.setattr(transfers.clocks, "monotonic", lambda: Clock.now)
+    monkeypatch.setattr(transfers, "time", SimpleNamespace(monotonic=lambda: Clock.now))
     return Clock
 
 
@@ -65,7 +66,7 @@ def test_what_fails_is_not_counted(clock):
     assert measured.transfer_s == 0
 
 
-def test_parcels_wait_for_the_way_up_alone(clock):
+def test_pushes_wait_for_the_way_up_alone(clock):
     measured = Transfers([100])
     for way, seconds in (("up", 1.0), ("up", 2.0), ("down", 3.0), ("down", 4.0)):
         move(measured, clock, seconds, way=way)

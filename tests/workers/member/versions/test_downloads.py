@@ -6,7 +6,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from anabranch._util import compat
 from anabranch.errors import BlobMissing
 from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Fragment, TensorSpec
@@ -60,7 +59,7 @@ def fetched(server, *wanted, first=0):
 
     async def follow():
         came = []
-        async with compat.timeout(10), compat.TaskGroup() as tasks:
+        async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
             transfers = Transfers([SIZE])
             fetcher = Fetcher(server, [FRAGMENT], None, came.append, tasks, KEPT_S, transfers, differences=True)
             for versions in [[first], *wanted]:
@@ -120,7 +119,7 @@ def test_differences_of_the_timeline_before_are_not_in_the_way():
 async def versions_of(server, *steps):
     """What is delivered where `steps`, which get the fetcher, follow each other."""
     came = []
-    async with compat.timeout(10), compat.TaskGroup() as tasks:
+    async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
         fetcher = Fetcher(server, [FRAGMENT], None, came.append, tasks, KEPT_S, Transfers([SIZE]))
         for step in steps:
             step(fetcher)
@@ -164,7 +163,7 @@ async def test_two_downloads_overlap_only_while_a_job_waits_for_them(is_awaited,
 
     server.persist = persist
     came = []
-    async with compat.TaskGroup() as tasks:
+    async with asyncio.TaskGroup() as tasks:
         transfers = Transfers([SIZE] * 4)
         fetcher = Fetcher(server, [FRAGMENT] * 4, None, came.append, tasks, KEPT_S, transfers)
         fetcher.is_awaited = lambda: is_awaited
@@ -179,7 +178,7 @@ async def test_a_worker_that_joins_again_downloads_only_what_has_changed():
     held = {}
     for number in (0, 0, 1):
         came = []
-        async with compat.TaskGroup() as tasks:
+        async with asyncio.TaskGroup() as tasks:
             options = {"differences": True, "held_versions": held}
             fetcher = Fetcher(server, [FRAGMENT], None, came.append, tasks, KEPT_S, Transfers([SIZE]), **options)
             fetcher.want(0, server.records[number])

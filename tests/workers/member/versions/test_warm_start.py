@@ -47,8 +47,8 @@ async def test_a_joiner_begins_with_a_peers_optimizer_state(
             for one, other in zip(first.parameters(), second.parameters(), strict=True):
                 for key, value in its.state[one].items():
                     assert torch.equal(value, ours.state[other][key]), key
-            await wait_until(lambda: run.tape("state given"), "it is on the tape")  # members hear it sooner
-            assert run.tape("state asked")
+            await wait_until(lambda: run.event_log("state given"), "it is in the event log")  # members hear it sooner
+            assert run.event_log("state asked")
 
 
 async def test_the_first_worker_of_a_run_asks_nobody(run_url: str, run_name: str) -> None:
@@ -56,7 +56,7 @@ async def test_the_first_worker_of_a_run_asks_nobody(run_url: str, run_name: str
     async with bench(run_url, spec_of(run_name)) as run:
         async with joined(run, "w", model, optimizer=adamw(model), warm_start=True) as session:
             assert session.warmth == 1.0
-        assert not run.tape("state asked")
+        assert not run.event_log("state asked")
 
 
 async def test_without_a_peer_that_has_one_it_warms_up_by_itself(

@@ -1,0 +1,51 @@
+"""Pure functions that choose the parts and the codec of a deal."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from anabranch.merge.codecs import encoded_bytes
+from anabranch.queue.protocol.messages import GradientCodec
+
+MIN_GAIN = 1.05  # New parts must be so much faster, since speeds are noisy and a GPU may compile for a new size.
+# Of a step's computation that its upload and its download may take together. They overlap, and so cost about half of
+# that. bfloat16 may cost more, since the noise of 4 bits shortens Adam's steps (docs/design/quality.md).
+LINK_SHARES: dict[GradientCodec, float] = {"fp32": 0.1, "bf16": 0.2}
+NEGLIGIBLE_LINK_S = 0.05  # Transfers that take less are mostly round trips, which no codec shortens.
+MIN_ROUNDED_ELEMENTS = 1 << 16  # The same holds for a gradient with fewer elements.
+FAST_LINK_BYTES_PER_S = 300e6  # On such a link, a few steps in float32 delay no job noticeably.
+
+
+def divide(batch: int, grain: int, speeds: Mapping[int, float], before: Mapping[int, int]) -> dict[int, int]:
+    """Return each worker's items, in multiples of `grain`, so that the last of them finishes as early as possible.
+
+    With speeds of 1, 0.6 and 0.3, a batch of 8 is divided into 5, 2 and 1. A worker may get nothing. The parts from
+    `before` stay if they are nearly as good.
+    """
+    grains = batch // grain
+    total = sum(speeds.values())
+    parts = {number: grain * int(grains * speed / total) for number, speed in speeds.items()}
+    for _ in range(grains - sum(parts.values()) // grain):
+        soonest = min(speeds, key=lambda number: (parts[number] + grain) / speeds[number])
+        parts[soonest] += grain
+    fits = before.keys() == speeds.keys() and not any(part % grain for part in before.values())
+    if fits and _seconds(before, speeds) <= MIN_GAIN * _seconds(parts, speeds):
+        return {number: before[number] for number in speeds}
+    return parts
+
+
+def _seconds(parts: Mapping[int, int], speeds: Mapping[int, float]) -> float:
+    return max(part / speeds[number] for number, part in parts.items())
+
+
+def choose_codec(elements: int, bytes_per_s: float, computation_s: float) -> GradientCodec:
+    """Return the most precise codec in which a gradient's upload and the download of its sum cost little.
+
+    `computation_s` is 0 until a step has been timed. A fast link rounds nothing before that.
+    """
+    if elements < MIN_ROUNDED_ELEMENTS or (not computation_s and bytes_per_s >= FAST_LINK_BYTES_PER_S):
+        return "fp32"
+    for codec, share in LINK_SHARES.items():
+        if 2 * encoded_bytes(codec, elements) / bytes_per_s <= max(NEGLIGIBLE_LINK_S, share * computation_s):
+            return codec
+    return "int4"

@@ -1,0 +1,193 @@
+"""An unchanged loop that accumulates and draws nothing at random, so that every way of running it gives one result.
+
+Its argument is JSON with the fields of `Options`. `MACHINE` in the environment has those of `Machine`.
+"""
+
+import json
+import sys
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from tests.frontends.lockstep.machine import Machine, record, recorded
+
+
+@dataclass
+class Options:
+    loop: str = "epochs"  # or the name of another function in `LOOPS`
+    accumulation: int = 6
+    examples: int = 461  # An epoch has 20 steps. The last has two batches, of which one is short.
+    epochs: int = 5
+    loaders: int = 0  # processes
+    rebuilds: bool = False  # its dataset in each epoch
+    clears: bool = False  # the gradients that an epoch has left over
+    evaluates: bool = False  # after each epoch, and returns to its best weights at the end
+    overflows_at: list = field(default_factory=list)  # examples whose gradient is infinite under a scaler
+
+
+class Model(nn.Sequential):
+    def forward(self, inputs, numbers):
+        outputs = super().forward(inputs)
+        if self.training:
+            record("examples", len(inputs))
+            time.sleep(machine.example_s * len(inputs))
+            machine.follow_cues(f"batch {len(recorded('examples'))}")
+        if self.training and options.overflows_at:
+            factors = torch.where(torch.isin(numbers, torch.tensor(options.overflows_at)), torch.inf, 1.0)
+            outputs.register_hook(lambda gradient: gradient * factors[:, None])
+        return outputs
+
+
+class Training:
+    """The model and all that trains it. Only the steps that this machine really makes have cues."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        inputs = torch.randn(options.examples, 8)
+        self.data = TensorDataset(inputs, inputs[:, :2].sin() + inputs[:, 2:4], torch.arange(options.examples))
+        self.loader = DataLoader(self.data, 4, num_workers=options.loaders)
+        self.model = Model(nn.Linear(8, 24), nn.Tanh(), nn.Linear(24, 2))
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), 1e-2, weight_decay=0.1)
+        self.warm_up = torch.optim.lr_scheduler.LinearLR(self.optimizer, 0.1, total_iters=50)
+        self.scaler = torch.amp.GradScaler("cpu", growth_interval=7, enabled=bool(options.overflows_at))
+        self.steps = 0
+        self.best = None
+
+    def weights(self):
+        return torch.cat([parameter.detach().flatten() for parameter in self.model.parameters()])
+
+    def loss(self, batch):
+        inputs, targets, numbers = batch
+        return nn.functional.mse_loss(self.model(inputs, numbers), targets)
+
+    def step(self, clip=nn.utils.clip_grad_norm_):
+        before = self.weights()
+        self.scaler.unscale_(self.optimizer)
+        clip(self.model.parameters(), 0.5)
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+        self.optimizer.zero_grad()
+        self.warm_up.step()
+        self.steps += 1
+        if self.steps == 1:
+            machine.mark(f"{machine.name}-began")
+        if not torch.equal(before, self.weights()):
+            record("made", self.steps)
+            machine.follow_cues(self.steps)
+
+    def end_epoch(self):
+        if options.rebuilds:
+            self.loader = DataLoader(TensorDataset(*self.data.tensors), 4, num_workers=options.loaders)
+        if not options.evaluates:
+            return
+        self.model.eval()
+        with torch.no_grad():
+            loss = self.loss(self.data[:100]).item()
+        record("log", {"step": self.steps, "loss": loss})
+        if self.steps <= 60:
+            torch.save(self.model.state_dict(), "best.pt")
+        self.model.train()
+
+
+def by_epochs(training):
+    """Makes a short step at the end of each epoch."""
+    for _ in range(options.epochs):
+        for index, batch in enumerate(training.loader, 1):
+            training.scaler.scale(training.loss(batch) / options.accumulation).backward()
+            if index % options.accumulation == 0 or index == len(training.loader):
+                training.step()
+        training.end_epoch()
+
+
+def carrying_over(training):
+    """Lets an epoch's last batches join the next step, which then has more of them."""
+    for _ in range(options.epochs):
+        if options.clears:
+            training.optimizer.zero_grad()
+        for index, batch in enumerate(training.loader, 1):
+            (training.loss(batch) / options.accumulation).backward()
+            if index % options.accumulation == 0:
+                training.step()
+        training.end_epoch()
+
+
+def across_epochs(training):
+    """Counts its batches through all epochs, so that a step may begin in one and end in the next."""
+    batches = 0
+    for _ in range(options.epochs):
+        for batch in training.loader:
+            (training.loss(batch) / options.accumulation).backward()
+            batches += 1
+            if batches % options.accumulation == 0:
+                training.step()
+        training.end_epoch()
+
+
+def by_tokens(training):
+    """Divides its gradients by a count of the whole step."""
+    for _ in range(options.epochs):
+        tokens = 0
+        for index, batch in enumerate(training.loader, 1):
+            count = (batch[2] % 7 + 1).sum()
+            (training.loss(batch) * count).backward()
+            tokens += count
+            if index % options.accumulation == 0 or index == len(training.loader):
+                for parameter in training.model.parameters():
+                    parameter.grad /= tokens
+                training.step()
+                tokens = 0
+        training.end_epoch()
+
+
+def with_accelerate(training):
+    """Its loader reads one batch ahead, to end each epoch with a step. It measures the gradients before it clips."""
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=options.accumulation)
+    training.model, training.optimizer, loader = accelerator.prepare(
+        training.model, training.optimizer, training.loader
+    )
+    for _ in range(options.epochs):
+        for batch in loader:
+            with accelerator.accumulate(training.model):
+                accelerator.backward(training.loss(batch))
+                if accelerator.sync_gradients:
+                    training.step(accelerator.clip_grad_norm_)
+        training.end_epoch()
+
+
+LOOPS = {
+    "epochs": by_epochs,
+    "carrying over": carrying_over,
+    "across epochs": across_epochs,
+    "tokens": by_tokens,
+    "accelerate": with_accelerate,
+}
+
+
+def main():
+    training = Training()
+    first = training.weights()
+    LOOPS[options.loop](training)
+    training.model.eval()
+    training.model.state_dict()
+    if options.evaluates:
+        training.model.load_state_dict(torch.load("best.pt"))
+    result = {
+        "moved": (training.weights() - first).tolist(),
+        "made": recorded("made"),
+        "examples": sum(recorded("examples")),
+        "scale": training.scaler.get_scale(),
+        "log": recorded("log"),
+    }
+    Path("result.json").write_text(json.dumps(result))
+
+
+if __name__ == "__main__":
+    options = Options(**json.loads(sys.argv[1]))
+    machine = Machine.of_this_process()
+    main()

@@ -1,0 +1,48 @@
+"""A job that changes from lockstep to local steps trains each of its examples, and ends with one model."""
+
+import signal
+
+import pytest
+from typer.testing import CliRunner
+
+from anabranch.cli import app
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
+
+PACED = {"example_s": 0.004}
+
+
+@pytest.mark.parametrize("script", ["script", "lightning_script"])
+def test_the_user_changes_the_method_of_a_running_job(fleet_of, script):
+    exact = ["--set", "job.exact_epochs=true"]  # Otherwise the plan may train further examples to save time.
+    fleet = fleet_of(script, exact, model="regression", batch=8, accumulation=1, examples=200)
+    fleet.start_together(a={"cues": {"40": "mark, join changed"}, **PACED}, b=PACED)
+    fleet.await_mark("a")
+    assert CliRunner().invoke(app, ["set", fleet.host.url, "job.method=local"]).exit_code == 0
+    fleet.mark("changed")
+    a, b = fleet.result("a"), fleet.result("b")
+    alone = fleet.result("alone")
+    assert a.moved == b.moved
+    assert 0 < a.distance_to(alone) < 0.1
+    assert "the final model is ready: " in fleet.host.log.read_text()  # Every step was merged.
+    assert a.examples + b.examples == pytest.approx(alone.examples, rel=0.1)
+    assert 'from now on, the workers make local steps, because job.method is "local"' in b.output
+
+
+def test_a_slow_link_ends_lockstep_before_any_gradient_has_crossed_it(fleet_of):
+    fleet = fleet_of(model="regression", width=1000, steps=100_000)
+    fleet.send("alone", signal.SIGKILL)
+    fleet.start("near", cues={"5": "mark"}, **PACED)
+    fleet.await_mark("near")
+    fleet.start("far", link="&max_upload=8Mbit", **PACED)
+    fleet.await_log("the workers make local steps, because lockstep would take")
+    assert "far trains in lockstep" not in fleet.host.log.read_text()
+
+
+def test_the_last_worker_leaves_its_state_to_the_job(fleet_of):
+    fleet = fleet_of(steps=60)
+    fleet.start("first", cues={"27": "SIGTERM"})
+    assert fleet.status_of("first") in (-signal.SIGTERM, 128 + signal.SIGTERM)
+    fleet.start("second")
+    [second] = fleet.expect_the_model_of_the_script_alone("second")
+    assert second.made == list(range(28, 61))

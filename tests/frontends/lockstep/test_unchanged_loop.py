@@ -1,0 +1,147 @@
+"""In lockstep, the workers of an unchanged loop that accumulates end with the weights of the script alone."""
+
+import random
+import signal
+import time
+from functools import partial
+
+import pytest
+from typer.testing import CliRunner
+
+from anabranch.cli import app
+from anabranch.engines.departure import UNFINISHED
+from tests.frontends.unchanged_loop.conftest import seeds
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
+
+ALL_STEPS = list(range(1, 101))
+EQUAL = {"example_s": 0.002}
+
+
+@pytest.fixture
+def loop_of(fleet_of):
+    return partial(fleet_of, script="loop_script", settings=["--set", "job.method=lockstep"])
+
+
+def test_unequal_workers_divide_the_batches_of_each_step(loop_of):
+    fleet = loop_of()
+    fleet.start_together(fast={"example_s": 0.004}, medium={"example_s": 0.008}, slow={"example_s": 0.025})
+    fast, _, slow = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
+    assert 0.9 * fleet.result("alone").examples > fast.examples > slow.examples
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"loaders": 2},
+        {"rebuilds": True},
+        {"loop": "carrying over", "evaluates": True},
+        {"loop": "carrying over", "clears": True},
+        {"loop": "across epochs", "loaders": 1},
+        {"loop": "accelerate"},
+        {"loop": "accelerate", "accumulation": 2, "examples": 122},
+    ],
+    ids=lambda options: ", ".join(f"{name}={value}" for name, value in options.items()),
+)
+def test_each_batch_counts_once(loop_of, options):
+    fleet = loop_of(epochs=3, **options)
+    fleet.start_together(a=EQUAL, b=EQUAL)
+    a, b = fleet.expect_the_model_of_the_script_alone("a", "b")
+    assert a.examples + b.examples < 1.5 * fleet.result("alone").examples
+
+
+def test_every_worker_evaluates_and_saves_the_weights_that_the_script_has_alone(loop_of):
+    fleet = loop_of(evaluates=True)
+    fleet.start_together(a=EQUAL, b=EQUAL)
+    for result in fleet.expect_the_model_of_the_script_alone("a", "b"):
+        assert result.logged("loss") == pytest.approx(fleet.result("alone").logged("loss"), rel=1e-3)
+
+
+def test_a_joiner_gets_the_optimizer_and_the_scaler_and_skips_the_same_overflows(loop_of):
+    fleet = loop_of(overflows_at=[60, 280], rebuilds=True)
+    fleet.start("first", cues={"45": "mark, join late-began"}, example_s=0.004)
+    fleet.await_mark("first")
+    fleet.start("late", example_s=0.004)
+    first, late = fleet.expect_the_model_of_the_script_alone("first", "late")
+    alone = fleet.result("alone")
+    assert len(alone.made) == 90
+    assert first.made == alone.made
+    assert late.made[-20:] == alone.made[-20:]
+    assert first.scale == late.scale == alone.scale
+
+
+def test_a_killed_worker_costs_only_its_part_of_one_step(loop_of):
+    fleet = loop_of()
+    fleet.start_together(a=EQUAL | {"cues": {"50": "SIGKILL"}}, b=EQUAL, c=EQUAL)
+    assert fleet.status_of("a") == -signal.SIGKILL
+    for result in fleet.expect_the_model_of_the_script_alone("b", "c", within=0.02):
+        assert result.made[-80:] == ALL_STEPS[-80:]
+
+
+def test_a_worker_that_misses_the_sum_of_its_step_rejoins_at_the_right_batch(loop_of):
+    fleet = loop_of()
+    fleet.start_together(
+        a=EQUAL | {"cues": {"45": "mark, join woken"}}, frozen=EQUAL | {"cues": {"batch 30": "SIGSTOP"}}
+    )
+    fleet.await_mark("a")
+    fleet.send("frozen", signal.SIGCONT)
+    fleet.until(lambda: fleet.host.log.read_text().count("frozen joined") > 1, "it has joined again")
+    fleet.mark("woken")
+    _, frozen = fleet.expect_the_model_of_the_script_alone("a", "frozen", within=0.05)
+    assert 40 not in frozen.made
+    assert frozen.made[-1] == 100
+
+
+def test_the_host_may_be_killed(loop_of):
+    fleet = loop_of()
+    fleet.start_together(a=EQUAL | {"cues": {"50": "mark"}}, b=EQUAL)
+    fleet.await_mark("a")
+    fleet.kill_and_restart_host(with_server=False)
+    fleet.expect_the_model_of_the_script_alone("a", "b")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("number", seeds(0, 4))
+def test_faults_at_random_moments_end_with_one_model(loop_of, number):
+    draw = random.Random(number)
+    loop = draw.choice(["epochs", "across epochs", "accelerate"])
+    fleet = loop_of(loop=loop, epochs=8, loaders=draw.choice([0, 1]), evaluates=draw.random() < 0.5)
+    steps = {str(step): f"mark step-{step}" for step in range(2, 160)}
+    fleet.start_together(**{name: {"cues": steps, "example_s": 0.004} for name in "abc"})
+    killed, frozen, survivor = draw.sample("abc", 3)
+    for victim, step in zip(draw.sample([killed, frozen, "host"], 3), (15, 45, 75), strict=True):
+        fleet.await_mark(f"step-{step + draw.randrange(20)}")
+        time.sleep(draw.uniform(0, 0.1))  # The fault may then come anywhere within a step.
+        if victim == "host":
+            fleet.kill_and_restart_host()
+        elif victim == killed:
+            fleet.send(killed, signal.SIGKILL)
+        else:
+            fleet.send(frozen, signal.SIGSTOP)
+            fleet.await_mark(f"step-{step + 25}")
+            fleet.send(frozen, signal.SIGCONT)
+    fleet.expect_the_model_of_the_script_alone(survivor, within=0.05)
+    assert "continues on one worker" not in fleet.output_of(survivor)
+    assert fleet.status_of(frozen) == UNFINISHED or fleet.result(frozen).moved == fleet.result(survivor).moved
+
+
+def test_a_script_that_divides_its_gradients_itself_gets_local_steps(loop_of):
+    fleet = loop_of(loop="tokens", settings=[])
+    fleet.start_together(a=EQUAL, b=EQUAL)
+    a, b = fleet.result("a"), fleet.result("b")
+    assert a.moved == b.moved
+    assert a.distance_to(fleet.result("alone")) < 0.3
+    assert "changes its gradients itself" in a.output
+
+
+def test_the_job_changes_to_local_steps(loop_of):
+    fleet = loop_of()
+    fleet.start_together(a=EQUAL | {"cues": {"30": "mark, join changed"}}, b=EQUAL)
+    fleet.await_mark("a")
+    assert CliRunner().invoke(app, ["set", fleet.host.url, "job.method=local"]).exit_code == 0
+    fleet.mark("changed")
+    a, b = fleet.result("a"), fleet.result("b")
+    assert a.moved == b.moved
+    assert a.distance_to(fleet.result("alone")) < 0.2
+    for result in (a, b):
+        assert "from now on" in result.output
