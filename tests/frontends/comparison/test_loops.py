@@ -23,7 +23,8 @@ LOOPS = {
     "scaler": LoopOptions(scaler=True, accumulation=2),
     "steps": LoopOptions(outer="steps", length="steps", schedule="plateau", accumulation=2),
     "stream": LoopOptions(outer="steps", length="steps", data="stream"),
-    "draws": LoopOptions(outer="draws", length="steps", schedule="by_hand", accumulation=4),
+    # Its late worker takes the others' variables when one of its own cues is already due.
+    "draws": LoopOptions(outer="draws", length="steps", schedule="by_hand", accumulation=4, join_at=1.3),
 }
 
 

@@ -2,6 +2,8 @@
 
 A cue is `[examples, action, *arguments]`. It is followed in the first forward pass after all machines together have
 trained so many examples. A machine follows none before its first step, except that `start` delays its training.
+
+What a machine has done is kept in files. A loop with `share` would give its variables to a worker that skips steps.
 """
 
 import os
@@ -17,7 +19,6 @@ class Cues:
         self._cues = sorted((cue for cue in machine.cues if cue[1] != "start"), key=lambda cue: cue[0])
         self._tally = self._folder / "tally"  # one byte for each example that any machine has trained
         self._tally.touch()
-        self._has_trained = False
         self.use_up_the_time = None  # set by a script that has a time limit
 
     def before_training(self):
@@ -26,16 +27,25 @@ class Cues:
     def trained(self, examples):
         with self._tally.open("ab") as tally:
             tally.write(bytes(examples))
-        self._has_trained = True
+        self._own_file("trained").touch()
         self._mark("trains")
 
     def after_training(self):
         self._mark("has finished")
 
     def follow(self):
-        while self._has_trained and self._cues and self._examples() >= self._cues[0][0]:
-            _, action, *arguments = self._cues.pop(0)
-            getattr(self, f"_{action}")(*arguments)
+        if not self._own_file("trained").exists():
+            return
+        for number, (examples, action, *arguments) in enumerate(self._cues):
+            if self._examples() < examples:
+                return
+            if not (followed := self._own_file(f"followed {number}")).exists():
+                followed.touch()
+                getattr(self, f"_{action}")(*arguments)
+
+    def _own_file(self, what):
+        """A machine that starts again is another process."""
+        return self._folder / f"process {os.getpid()} has {what}"
 
     def _wait(self, mark):
         self._until((self._folder / f"{mark}.mark").exists)
