@@ -24,6 +24,9 @@ from anabranch.merge.names import Codec as Codec
 SHARING = 64
 """Elements with one scale: it costs a quarter of a bit each."""
 
+INTEGER_BITS: dict[str, int] = {"int8": 8, "int4": 4}
+"""The bits of an element in each integer codec."""
+
 _BF16_SIGN = 0x8000
 _BF16_NAN = 0x7FC0
 
@@ -42,7 +45,7 @@ def encode_linear(flat: Float32, bits: int) -> memoryview:
     """
     made = np.empty(linear_bytes(flat.size, bits), np.uint8)
     scales, codes = linear_parts(made, flat.size, bits)
-    kernels = kernels_for(flat.size) if bits == 4 else plain
+    kernels = kernels_for(flat.size)
     for low, high in spans(0, flat.size):
         at = slice(low // SHARING, -(-high // SHARING))
         _encode_block(kernels, flat[low:high], scales[at], codes[at])
@@ -64,7 +67,7 @@ def linear_parts(raw: NDArray[np.uint8], size: int, bits: int) -> tuple[NDArray[
 def decode_linear(raw: memoryview, size: int, room: int, bits: int) -> Float32:
     """Decode `size` elements written by `encode_linear`, into a vector with `room` for so many more."""
     scales, codes = linear_parts(np.frombuffer(raw, np.uint8), size, bits)
-    return decode_groups(kernels_for(size) if bits == 4 else plain, scales, codes, room)[: size + room]
+    return decode_groups(kernels_for(size), scales, codes, room)[: size + room]
 
 
 def decode_groups(kernels: ModuleType, scales: plain.Halves, codes: plain.Codes, room: int = 0) -> Float32:
@@ -134,7 +137,7 @@ def scaled(
 
     The integer codecs keep their codes, so the only new error is that of rounding the scales to bfloat16.
     """
-    if codec not in ("int4", "int8"):
+    if codec not in INTEGER_BITS:
         flat = decode(codec, payload, size, exact).copy()
         flat[: size - exact + exact_weights] *= np.float32(factor)
         return encode(codec, flat, exact)

@@ -9,12 +9,12 @@ import numpy as np
 
 from anabranch.errors import UnusablePayload
 from anabranch.merge._blocks import Float32, scratch, spans
-from anabranch.merge.codecs import SHARING, decode, encode, encoded_bytes, linear_parts
+from anabranch.merge.codecs import INTEGER_BITS, SHARING, decode, encode, encoded_bytes, linear_bytes, linear_parts
 from anabranch.merge.kernels import kernels_for
 from anabranch.merge.kernels.plain import Halves
 from anabranch.merge.names import Codec
 
-GRADIENT_CODECS: tuple[Codec, ...] = ("fp32", "bf16", "int4")  # from the most precise one
+GRADIENT_CODECS: tuple[Codec, ...] = ("fp32", "bf16", "int8", "int4")  # from the most precise one
 
 
 class GradientSum(NamedTuple):
@@ -37,13 +37,13 @@ def add_gradients(parts: Sequence[tuple[Codec, memoryview]], size: int, residual
     if residual is not None and residual.size != size:
         residual = None
     best = min((codec for codec, _ in parts), key=GRADIENT_CODECS.index)
-    if best == "int4":
+    if best in INTEGER_BITS:
         residual = np.zeros(size, np.uint16) if residual is None else residual
         # Each block is encoded while its sum is still in the cache.
         blocks = (
             _sum_block(parts, size, low, scratch(np.float32, high - low, "sum")) for low, high in spans(0, size)
         )
-        return GradientSum(best, quantize(blocks, residual), residual)
+        return GradientSum(best, quantize(blocks, residual, INTEGER_BITS[best]), residual)
     if residual is not None:
         parts = [*parts, ("bf16", residual.view(np.uint8).data)]
     total = np.empty(size, np.float32)
@@ -52,13 +52,13 @@ def add_gradients(parts: Sequence[tuple[Codec, memoryview]], size: int, residual
     return GradientSum(best, encode(best, total), None)
 
 
-def quantize(pieces: Iterable[Float32], residual: Halves) -> memoryview:
-    """Encode a vector plus the last `residual` in 4 bits, and leave the new rounding error in `residual`.
+def quantize(pieces: Iterable[Float32], residual: Halves, bits: int) -> memoryview:
+    """Encode a vector plus the last `residual` in 4 or 8 bits, and leave the new rounding error in `residual`.
 
     The vector consists of the contiguous `pieces`, each of which is padded with zeros to whole groups.
     """
-    raw = np.empty(encoded_bytes("int4", residual.size), np.uint8)
-    scales, codes = linear_parts(raw, residual.size, 4)
+    raw = np.empty(linear_bytes(residual.size, bits), np.uint8)
+    scales, codes = linear_parts(raw, residual.size, bits)
     errors = residual.reshape(-1, SHARING)
     kernels = kernels_for(residual.size)
     done = 0  # groups
@@ -78,8 +78,8 @@ def _sum_block(parts: Sequence[tuple[Codec, memoryview]], size: int, low: int, t
     high = low + total.size
     total.fill(0)
     for codec, payload in parts:
-        if codec == "int4":
-            scales, codes = linear_parts(np.frombuffer(payload, np.uint8), size, 4)
+        if codec in INTEGER_BITS:
+            scales, codes = linear_parts(np.frombuffer(payload, np.uint8), size, INTEGER_BITS[codec])
             at = slice(low // SHARING, high // SHARING)
             kernels_for(size).accumulate(scales[at], codes[at], np.float32(1), total.reshape(-1, SHARING))
         else:

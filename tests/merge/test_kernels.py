@@ -10,9 +10,9 @@ import pytest
 from anabranch.errors import UnusablePayload
 from anabranch.merge import kernels
 from anabranch.merge.agreement import RecentDirection
-from anabranch.merge.codecs import SHARING, decode, encode
+from anabranch.merge.codecs import INTEGER_BITS, SHARING, decode, encode
 from anabranch.merge.fragments import Fragment, TensorSpec
-from anabranch.merge.gradient_sum import quantize
+from anabranch.merge.gradient_sum import add_gradients, quantize
 from anabranch.merge.merger import inspect
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.packed import PACKED_ABOVE, PackedUpdate, open_update
@@ -104,12 +104,15 @@ def test_a_float32_base_gets_the_same_bits_from_both_kernels(scale, use_compiled
 
 
 @pytest.mark.parametrize("scale", [1, 0, 1e-41, 1e36])
-def test_error_feedback_gets_the_same_bits_from_both_kernels(scale, use_compiled):
+@pytest.mark.parametrize("codec", INTEGER_BITS)
+def test_error_feedback_gets_the_same_bits_from_both_kernels(codec, scale, use_compiled):
     def results():
         residual = np.zeros(SIZE + -SIZE % SHARING, np.uint16)
-        payloads = [bytes(quantize([noise(seed, scale)], residual)) for seed in range(3)]
-        assert payloads[0] == encode("int4", noise(0, scale))
-        return [hash(data) for data in (*payloads, residual.tobytes())]
+        payloads = [bytes(quantize([noise(seed, scale)], residual, INTEGER_BITS[codec])) for seed in range(3)]
+        assert payloads[0] == encode(codec, noise(0, scale))
+        total = add_gradients([(codec, memoryview(one)) for one in payloads], residual.size, None).payload
+        decoded = decode(codec, total, residual.size)
+        return [hash(bytes(data)) for data in (*payloads, residual, total, decoded)]
 
     expected = results()
     use_compiled()
@@ -118,14 +121,15 @@ def test_error_feedback_gets_the_same_bits_from_both_kernels(scale, use_compiled
 
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("bits", [0x7F800000, 0xFF800000, 0x7FC00000, 0x7FFFFFFF, 0xFFFFFFFF], ids=hex)
-def test_error_feedback_passes_an_overflow_on_only_once(bits, compiled, use_compiled):
+@pytest.mark.parametrize("codec", INTEGER_BITS)
+def test_error_feedback_passes_an_overflow_on_only_once(codec, bits, compiled, use_compiled):
     if compiled:
         use_compiled()
     gradient = noise(0)
     gradient.view(np.uint32)[1000] = bits
     residual = np.zeros(SIZE + -SIZE % SHARING, np.uint16)
-    assert not np.isfinite(decode("int4", quantize([gradient], residual), SIZE)[1000])
-    assert np.isfinite(decode("int4", quantize([noise(1)], residual), SIZE)).all()
+    assert not np.isfinite(decode(codec, quantize([gradient], residual, INTEGER_BITS[codec]), SIZE)[1000])
+    assert np.isfinite(decode(codec, quantize([noise(1)], residual, INTEGER_BITS[codec]), SIZE)).all()
 
 
 def test_a_payload_of_the_wrong_size_is_refused():

@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from anabranch.merge.codecs import SHARING, linear_bytes
+from anabranch.merge.codecs import INTEGER_BITS, SHARING, linear_bytes
 from anabranch.merge.gradient_sum import quantize
 from anabranch.queue.protocol.messages import GradientCodec, gradient_fragments
-from anabranch.workers.model.int4 import Int4
+from anabranch.workers.model.quantized import Quantized
 from anabranch.workers.model.torch_store import from_numpy
 
 ABSENT, DENSE, SPARSE = range(3)  # as in `messages.GradientKinds`
@@ -29,7 +29,7 @@ class _Segment(NamedTuple):
 
 
 def _cut(sizes: Sequence[int]) -> list[list[_Segment]]:
-    """Cut the parameters into fragments. Padding keeps two parameters from sharing a scale of the 4-bit codec."""
+    """Cut the parameters into fragments. Padding keeps two parameters from sharing a scale of an integer codec."""
     groups = sum(-(-size // SHARING) for size in sizes)
     count = gradient_fragments(groups * SHARING)
     most = SHARING * -(-groups // count)
@@ -53,8 +53,8 @@ def _cut(sizes: Sequence[int]) -> list[list[_Segment]]:
 class Gradients:
     """The gradients of a model's trained parameters, as one vector that is cut into fragments.
 
-    Only one fragment at a time takes memory on the device. The 4-bit codec keeps each element's rounding error in
-    main memory, and adds it to the next gradient. That error is small, so a repeated step needs no correction.
+    Only one fragment at a time takes memory on the device. The integer codecs keep each element's rounding error in
+    main memory, and add it to the next gradient. That error is small, so a repeated step needs no correction.
 
     Attributes:
         sizes: The elements of each fragment.
@@ -97,14 +97,14 @@ class Gradients:
     @torch.no_grad()
     def encode(self, index: int, codec: GradientCodec) -> memoryview:
         """Return one fragment's payload, in which an absent gradient is zeros. This waits for the device."""
-        if codec == "int4":
-            return self._quantized(index)
+        if codec in INTEGER_BITS:
+            return self._quantized(index, INTEGER_BITS[codec])
         values = self._joined(index)
         if (residual := self._residuals.pop(index, None)) is not None:
             values += residual.to(values.device)
         return values.to(_FLOATS[codec]).view(torch.uint8).cpu().numpy().data
 
-    def _quantized(self, index: int) -> memoryview:
+    def _quantized(self, index: int, bits: int) -> memoryview:
         """A GPU needs few large operations, whereas a CPU is faster if it reads each gradient only once."""
         size = self.sizes[index]
         if index not in self._residuals:
@@ -114,10 +114,10 @@ class Gradients:
         if device.type == "cpu":
             segments = [segment for segment in self._fragments[index] if segment.parameter != _PADDING]
             pieces = (piece.detach().float().contiguous().numpy() for piece in self._pieces(segments, device))
-            return quantize(pieces, residual.view(torch.int16).numpy().view("<u2"))
+            return quantize(pieces, residual.view(torch.int16).numpy().view("<u2"), bits)
         values = self._joined(index).add_(residual.to(device))
         whole = slice(0, size)
-        quantized = Int4(values.new_empty(linear_bytes(size, 4), dtype=torch.uint8), size)
+        quantized = Quantized(values.new_empty(linear_bytes(size, bits), dtype=torch.uint8), size, bits)
         quantized.write(whole, values.clone())
         # An overflow must not spoil the steps after the one that the gradient scaler skips.
         residual.copy_(values.sub_(quantized.read(whole)).nan_to_num_(0.0, 0.0, 0.0).bfloat16())
@@ -163,14 +163,14 @@ class Gradients:
             if parameter != _PADDING and (flat := flats[parameter]) is not None
         }
         raw = from_numpy(np.frombuffer(payload, np.uint8)).to(self._device(index))
-        if codec == "int4" and raw.is_cpu:
-            quantized = Int4(raw, self.sizes[index])
+        size = self.sizes[index]
+        quantized = Quantized(raw, size, INTEGER_BITS[codec]) if codec in INTEGER_BITS else None
+        if quantized is not None and raw.is_cpu:
             offsets = [0, *accumulate(sizes)]
             for place, target in targets.items():
                 quantized.read_into(slice(offsets[place], offsets[place + 1]), target)
         elif targets:
-            whole = slice(0, self.sizes[index])
-            values = Int4(raw, whole.stop).read(whole) if codec == "int4" else raw.view(_FLOATS[codec])
+            values = raw.view(_FLOATS[codec]) if quantized is None else quantized.read(slice(0, size))
             pieces = values.split_with_sizes(sizes)
             torch._foreach_copy_(list(targets.values()), [pieces[place] for place in targets])
 

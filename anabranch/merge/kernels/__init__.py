@@ -1,4 +1,4 @@
-"""The inner loops of merges and of the int4 codec, in two implementations with identical results."""
+"""The inner loops of merges and of the integer codecs, in two implementations with identical results."""
 
 from __future__ import annotations
 

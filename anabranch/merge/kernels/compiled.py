@@ -1,4 +1,4 @@
-"""The kernels of `plain.py` for int4, compiled with numba.
+"""The kernels of `plain.py`, compiled with numba.
 
 Each loop performs the same IEEE operations in the same order as its numpy counterpart, without fast-math or fused
 multiply-adds, so finite results have the same bits. Arrays must be contiguous.
@@ -59,38 +59,65 @@ def _narrow(value: Array) -> Array:
 
 
 @_inlined
-def _unpack(codes: Array, pairs: Array) -> Array:
-    """Spread the codes [groups, 32] to a byte each, in `pairs`. The compiler vectorizes this, unlike a loop that
-    interleaves floats."""
-    packed = codes.reshape(-1)
-    for i in range(len(packed)):
-        pairs[i] = uint16(uint16(packed[i]) | uint16(uint16(packed[i]) << uint16(4))) & uint16(0x0F0F)
-    return pairs.view(uint8).reshape(-1, GROUP)
+def _is_wide(codes: Array) -> Array:
+    """Whether the codes are int8 [groups, 64], and not int4 [groups, 32]."""
+    return codes.shape[1] == GROUP
 
 
 @_inlined
-def _level(code: Array) -> Array:
-    return float32(int32(code)) - float32(8)
+def _offset(codes: Array) -> Array:
+    """Return the byte that stands for 0 after `_unpack`. The largest level is one less."""
+    return float32(128) if _is_wide(codes) else float32(8)
+
+
+@_inlined
+def _unpack(codes: Array, pairs: Array) -> Array:
+    """Spread the codes to an unsigned byte each, in `pairs`. The compiler vectorizes this, unlike a loop that
+    interleaves floats."""
+    packed = codes.reshape(-1)
+    single = pairs.view(uint8)
+    if _is_wide(codes):
+        for i in range(len(packed)):
+            single[i] = packed[i] ^ uint8(0x80)
+    else:
+        for i in range(len(packed)):
+            pairs[i] = uint16(uint16(packed[i]) | uint16(uint16(packed[i]) << uint16(4))) & uint16(0x0F0F)
+    return single.reshape(-1, GROUP)
+
+
+@_inlined
+def _pack(levels: Array, codes: Array) -> None:
+    """Adding 2²³ moves an integer to the lowest bits. Unlike a cast, that is defined for NaN."""
+    packed = codes.reshape(-1)
+    flat = levels.reshape(-1)
+    if _is_wide(codes):
+        for i in range(len(packed)):
+            packed[i] = uint8(float32(flat[i] + float32(2**23 + 0x100)).view(uint32))
+    else:
+        for i in range(len(packed)):
+            pair = flat[2 * i] + float32(16) * flat[2 * i + 1] + float32(2**23 + 0x88)
+            packed[i] = uint8(float32(pair).view(uint32))
+
+
+@_inlined
+def _level(code: Array, offset: Array) -> Array:
+    return float32(int32(code)) - offset
 
 
 @_inlined
 def _encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
+    most = _offset(codes) - float32(1)
     for group in range(len(scales)):
         largest = uint32(0)
         for i in range(values.shape[1]):  # Magnitudes are ordered like their bits, with NaN on top.
             largest = max(largest, uint32(float32(values[group, i]).view(uint32) & uint32(0x7FFFFFFF)))
-        scale = float32(uint32(largest).view(float32) / float32(7)).view(uint32)
+        scale = float32(uint32(largest).view(float32) / most).view(uint32)
         scales[group] = (min(max(scale, uint32(1 << 23)), uint32(0x7FC00000)) + uint32(0xFFFF)) >> uint32(16)
     for group in range(len(scales)):
         inverse = float32(1) / _widen(scales[group])
         for i in range(values.shape[1]):
             levels[group, i] = np.rint(values[group, i] * inverse)
-    packed = codes.reshape(-1)
-    flat = levels.reshape(-1)
-    for i in range(len(packed)):
-        # Adding 2²³ moves an integer to the lowest bits. Unlike a cast, that is defined for NaN.
-        pair = flat[2 * i] + float32(16) * flat[2 * i + 1] + float32(2**23 + 0x88)
-        packed[i] = uint8(float32(pair).view(uint32))
+    _pack(levels, codes)
 
 
 @_inlined
@@ -101,25 +128,27 @@ def _is_not_finite(value: Array) -> Array:
 @_compiled("u2:1 u1:2", "f4:2")
 def decode(scales: Array, codes: Array, out: Array) -> None:
     pairs = np.empty(_TILE * GROUP // 2, uint16)
+    offset = _offset(codes)
     for first in range(0, len(scales), _TILE):
         tile = _unpack(codes[first : first + _TILE], pairs)
         rows = out[first : first + _TILE]
         for group in range(len(rows)):
             step = _widen(scales[first + group])
             for i in range(rows.shape[1]):
-                rows[group, i] = _level(tile[group, i]) * step
+                rows[group, i] = _level(tile[group, i], offset) * step
 
 
 @_compiled("u2:1 u1:2 f4:0", "f4:2")
 def accumulate(scales: Array, codes: Array, coefficient: Array, total: Array) -> None:
     pairs = np.empty(_TILE * GROUP // 2, uint16)
+    offset = _offset(codes)
     for first in range(0, len(scales), _TILE):
         tile = _unpack(codes[first : first + _TILE], pairs)
         rows = total[first : first + _TILE]
         for group in range(len(rows)):
             step = _widen(scales[first + group])
             for i in range(rows.shape[1]):
-                rows[group, i] += _level(tile[group, i]) * step * coefficient
+                rows[group, i] += _level(tile[group, i], offset) * step * coefficient
 
 
 @_compiled("f4:2", "u2:1 u1:2 f4:2")

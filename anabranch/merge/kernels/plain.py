@@ -67,7 +67,7 @@ def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> No
 
 @np.errstate(all="ignore")
 def encode_with_feedback(values: Float32, errors: Halves, scales: Halves, codes: Codes) -> None:
-    """Encode `values` plus the last rounding `errors` as int4, and replace those by the new ones.
+    """Encode `values` plus the last rounding `errors` as `encode` does, and replace those by the new ones.
 
     An error that is not finite becomes 0, so that an overflow spoils no later vector.
     """
@@ -82,7 +82,7 @@ def encode_with_feedback(values: Float32, errors: Halves, scales: Halves, codes:
 
 @np.errstate(all="ignore")
 def accumulate(scales: Halves, codes: Codes, coefficient: np.float32, total: Float32) -> None:
-    """Add a multiple of int4 values to `total`."""
+    """Add a multiple of int4 or int8 values to `total`."""
     term = scratch(np.float32, total.size, "term").reshape(total.shape)
     decode(scales, codes, term)
     total += np.multiply(term, coefficient, out=term)

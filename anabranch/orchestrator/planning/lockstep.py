@@ -17,7 +17,6 @@ from anabranch.orchestrator.core.lockstep import deals, division
 from anabranch.orchestrator.planning import cost, search
 from anabranch.orchestrator.planning.cost import CandidatePlan, PlanCost, PlanForecast
 from anabranch.orchestrator.planning.situation import MARGIN, DivisionMode, Situation, WorkerProfile
-from anabranch.queue.protocol.messages import gradient_fragments
 
 MAX_SLOWDOWN = 1.25  # The script's own model is worth so many times the time of the best local plan.
 NOTICEABLE_S = 30.0  # A launch needs about so long to start, so a smaller saving is no reason for any change.
@@ -53,8 +52,7 @@ def transfer_s(situation: Situation, exchange: ExchangeProfile, parts: dict[int,
         return 0.0
     bytes_per_s = encoded_bytes("int4", exchange.elements) / update_s
     codec = division.choose_codec(exchange.elements, bytes_per_s, _computation_s(situation, exchange, parts))
-    fragments = gradient_fragments(exchange.elements)
-    return (1 + 1 / fragments) * encoded_bytes(codec, exchange.elements) / bytes_per_s  # Only the last waits twice.
+    return division.transfer_s(codec, exchange.elements, bytes_per_s)
 
 
 def _computation_s(situation: Situation, exchange: ExchangeProfile, parts: dict[int, int]) -> float:

@@ -688,7 +688,7 @@ class Stop(Message):
 # --- a job in lockstep (`orchestrator/core/lockstep/`) ------------------------------------------------------
 
 Finite = Annotated[float, Field(allow_inf_nan=False)]
-GradientCodec = Literal["fp32", "bf16", "int4"]
+GradientCodec = Literal["fp32", "bf16", "int8", "int4"]
 MAX_GRADIENT_FRAGMENTS = 64
 GRADIENT_FRAGMENT_ELEMENTS = 1 << 21  # Smaller fragments would cost more messages than their overlap saves.
 MAX_SAMPLED_WEIGHTS = 512

@@ -26,8 +26,8 @@ from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.model.covers import Cover
 from anabranch.workers.model.devices import deferred_download, upload
 from anabranch.workers.model.exact_parameters import ExactParameters
-from anabranch.workers.model.int4 import Int4
 from anabranch.workers.model.optimizer_copies import Adopter
+from anabranch.workers.model.quantized import Quantized
 from anabranch.workers.model.tensors import Buffer, joined, local, share_in, trainable
 from anabranch.workers.model.torch_store import TorchStore, from_numpy
 
@@ -47,7 +47,7 @@ class _Piece(NamedTuple):
 class _Quantized(EncodedDelta):
     """An int4 update that stays beside the base for error feedback, and is copied to the host only if it is sent."""
 
-    def __init__(self, payload: Int4, size: int, exact: int) -> None:
+    def __init__(self, payload: Quantized, size: int, exact: int) -> None:
         download = deferred_download(payload.raw)
         super().__init__("int4", ComingBytes(size, lambda: download().numpy().data), exact)
         self.payload = payload
@@ -131,14 +131,14 @@ class PackedStore(TorchStore, PackedParameters):
         exact = self._fragments[fragment].exact
         return _Quantized(payload, self._covers[fragment].size + exact, exact)
 
-    def _encode(self, fragment: int, earlier: list[Int4]) -> tuple[Int4, list[torch.Tensor]]:
+    def _encode(self, fragment: int, earlier: list[Quantized]) -> tuple[Quantized, list[torch.Tensor]]:
         """Return the update, and this rank's elements of the groups that it shares with others."""
         cover = self._covers[fragment]
         exact = self._fragments[fragment].exact
         device = self._device
         size = encoded_bytes("int4", cover.size + exact, exact)
         raw = torch.empty(size, dtype=torch.uint8, device=device if self.placement.is_resident else "cpu")
-        payload = Int4(raw, cover.size)
+        payload = Quantized(raw, cover.size)
         edges = []
         for span, values in self._changes(fragment, device):
             if earlier:
@@ -151,7 +151,7 @@ class PackedStore(TorchStore, PackedParameters):
             payload.buffers.copy_(self._exact_changes(fragment, earlier).view(torch.uint8))
         return payload, edges
 
-    def _exact_changes(self, fragment: int, earlier: list[Int4]) -> torch.Tensor:
+    def _exact_changes(self, fragment: int, earlier: list[Quantized]) -> torch.Tensor:
         """Return the part of Δ that stays in float32."""
         device = self._device
         weights = self._exact[fragment].size
@@ -224,7 +224,7 @@ class PackedStore(TorchStore, PackedParameters):
         return finite
 
     @torch.no_grad()
-    def _adopt(self, fragment: int, version: PackedVersion, applied: list[Int4] | None) -> None:
+    def _adopt(self, fragment: int, version: PackedVersion, applied: list[Quantized] | None) -> None:
         """Rebase onto the version, or overwrite the parameters if `applied` is None."""
         cut = self._base_dtype.itemsize * self._covers[fragment].size
         host = _bytes(version.data)
@@ -243,7 +243,7 @@ class PackedStore(TorchStore, PackedParameters):
         if fragment in self._on_device:
             self._digests[fragment] = version.digest
 
-    def _adopt_tail(self, fragment: int, tail: torch.Tensor, applied: list[Int4] | None) -> None:
+    def _adopt_tail(self, fragment: int, tail: torch.Tensor, applied: list[Quantized] | None) -> None:
         """Adopt the float32 part of a version, which has the exact parameters and then the buffers."""
         attempt = self.placement.attempt
         keep = applied is not None
@@ -282,7 +282,7 @@ class PackedStore(TorchStore, PackedParameters):
             return values
         return values.cpu()
 
-    def _differences(self, fragment: int, version: PackedVersion) -> list[Int4]:
+    def _differences(self, fragment: int, version: PackedVersion) -> list[Quantized]:
         """Make room for a base that belongs on the device, and upload the differences that advance it, if any do."""
         weights = self._covers[fragment].size
         if self.placement.is_resident and self._home.type != "cpu" and fragment not in self._on_device:
@@ -290,10 +290,10 @@ class PackedStore(TorchStore, PackedParameters):
         if fragment not in self._digests or self._digests[fragment] != version.since:
             return []
         self._uploading += (sources := [_bytes(difference) for difference in version.differences])
-        return [Int4(upload(source, self._home), weights) for source in sources]
+        return [Quantized(upload(source, self._home), weights) for source in sources]
 
     def _rebase_as_one_vector(
-        self, fragment: int, base: torch.Tensor, steps: list[Int4], applied: list[Int4]
+        self, fragment: int, base: torch.Tensor, steps: list[Quantized], applied: list[Quantized]
     ) -> bool:
         """Return False, having changed nothing, if the parameters cannot be joined."""
 
@@ -318,7 +318,7 @@ class PackedStore(TorchStore, PackedParameters):
         return True
 
     def _new_values(
-        self, fragment: int, base: torch.Tensor, steps: list[Int4], applied: list[Int4] | None
+        self, fragment: int, base: torch.Tensor, steps: list[Quantized], applied: list[Quantized] | None
     ) -> Iterator[tuple[str, torch.nn.Parameter, torch.Tensor]]:
         """Yield each parameter's value on the new `base`, and update the device's base."""
         attempt = self.placement.attempt
@@ -337,7 +337,7 @@ class PackedStore(TorchStore, PackedParameters):
                 self._on_device[fragment][span].copy_(new)
 
     def _new_chunk(
-        self, fragment: int, span: slice, base: torch.Tensor, steps: list[Int4], applied: list[Int4] | None
+        self, fragment: int, span: slice, base: torch.Tensor, steps: list[Quantized], applied: list[Quantized] | None
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Return a chunk of the new base, and of this worker's updates that it contains."""
         if steps and fragment in self._on_device:
@@ -382,7 +382,7 @@ class PackedStore(TorchStore, PackedParameters):
         return ((slice(low, min(low + size, cover.size)), pieces) for low, pieces in chunks.items())
 
 
-def _payloads(updates: Sequence[EncodedDelta]) -> list[Int4]:
+def _payloads(updates: Sequence[EncodedDelta]) -> list[Quantized]:
     return [cast("_Quantized", update).payload for update in updates]
 
 

@@ -1,7 +1,7 @@
 """Compare shared fine-tunings with five runs alone. The status is 1 if any figure lies outside its tolerance.
 
     python -m benchmarks.quality.same_model --data FOLDER
-    python -m benchmarks.quality.same_model --data FOLDER --lockstep bf16 int4
+    python -m benchmarks.quality.same_model --data FOLDER --lockstep bf16 int8 int4
     python -m benchmarks.quality.same_model --only rare-class --fleets 4 --seeds 7 --launch .
 
 Simulated runs with the default seeds replace their records, and the tables of docs/design/quality.md.

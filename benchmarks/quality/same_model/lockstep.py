@@ -17,7 +17,8 @@ from benchmarks.quality.definition import Trial
 from benchmarks.quality.jobs import Script
 from benchmarks.quality.workloads import Workload
 
-CODECS: tuple[GradientCodec, ...] = ("bf16", "int4")  # With float32, the tests find the weights of the script alone.
+# With float32, the tests find the weights of the script alone.
+CODECS: tuple[GradientCodec, ...] = ("bf16", "int8", "int4")
 
 
 class Replicas(Script):

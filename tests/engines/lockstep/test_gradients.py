@@ -6,7 +6,8 @@ from torch import nn
 
 from anabranch.engines.lockstep.gradients import Gradients
 from anabranch.errors import UnusablePayload
-from anabranch.merge.gradient_sum import add_gradients
+from anabranch.merge.codecs import INTEGER_BITS
+from anabranch.merge.gradient_sum import GRADIENT_CODECS, add_gradients
 
 SHAPES = [(3,), (40, 50), (), (4, 3, 5, 5), (130,)]
 
@@ -53,7 +54,7 @@ def error(found, wanted):
     return max(float((one - other).norm() / other.norm()) for one, other in zip(found, wanted, strict=True))
 
 
-@pytest.mark.parametrize(("codec", "most"), [("fp32", 1e-7), ("bf16", 0.03), ("int4", 0.4)])
+@pytest.mark.parametrize(("codec", "most"), [("fp32", 1e-7), ("bf16", 0.03), ("int8", 0.03), ("int4", 0.4)])
 def test_each_tensor_has_the_precision_of_the_codec_whatever_its_neighbors_hold(codec, most):
     torch.manual_seed(0)
     exchange = Exchange()
@@ -64,33 +65,37 @@ def test_each_tensor_has_the_precision_of_the_codec_whatever_its_neighbors_hold(
         assert torch.equal(first.grad, second.grad)
 
 
-def test_rounding_errors_do_not_add_up():
+@pytest.mark.parametrize("codec", INTEGER_BITS)
+def test_rounding_errors_do_not_add_up(codec):
     torch.manual_seed(0)
     exchange = Exchange(workers=3)
     missing = torch.zeros(SHAPES[1])
     errors = []
     for _ in range(100):
         missing += exchange.draw()[1]
-        missing -= exchange.run("int4")[1]
+        missing -= exchange.run(codec)[1]
         errors.append(missing.norm())
     assert errors[-1] < 1.5 * errors[0]
 
 
-def test_a_precise_codec_delivers_the_rounding_errors_that_are_left():
+@pytest.mark.parametrize(("codec", "most"), [("fp32", 0.02), ("int8", 0.1)])
+def test_a_more_precise_codec_delivers_the_rounding_errors_that_are_left(codec, most):
+    torch.manual_seed(0)
     exchange = Exchange()
     missing = exchange.draw()[1] - exchange.run("int4")[1]
     wanted = exchange.draw()[1] + missing
-    assert (exchange.run("fp32")[1] - wanted).norm() < 0.02 * missing.norm()
+    assert (exchange.run(codec)[1] - wanted).norm() < most * missing.norm()
 
 
-def test_the_operations_for_a_gpu_give_the_same_gradients(monkeypatch):
+@pytest.mark.parametrize("codec", INTEGER_BITS)
+def test_the_operations_for_a_gpu_give_the_same_gradients(codec, monkeypatch):
     def results():
         torch.manual_seed(0)
         exchange = Exchange()
         for _ in range(3):
             exchange.draw()
             exchange.workers[0].parameters[1].grad = None
-            found = exchange.run("int4")
+            found = exchange.run(codec)
         return found
 
     expected = results()
@@ -98,7 +103,7 @@ def test_the_operations_for_a_gpu_give_the_same_gradients(monkeypatch):
     assert error(results(), expected) < 0.01  # Its residuals round ties differently.
 
 
-@pytest.mark.parametrize("codec", ["fp32", "bf16", "int4"])
+@pytest.mark.parametrize("codec", GRADIENT_CODECS)
 @pytest.mark.parametrize("value", [float("inf"), float("-inf"), float("nan")])
 def test_an_overflow_reaches_all_workers_and_no_later_step(codec, value):
     exchange = Exchange()
@@ -139,11 +144,12 @@ def test_a_gradient_has_its_parameters_dtype_and_strides():
     torch.testing.assert_close(found, wanted, rtol=0, atol=0)
 
 
-def test_four_bits_reach_gradients_in_bfloat16():
+@pytest.mark.parametrize(("codec", "most"), [("int8", 0.03), ("int4", 0.4)])
+def test_integers_reach_gradients_in_bfloat16(codec, most):
     torch.manual_seed(0)
     exchange = Exchange(dtype=torch.bfloat16)
     wanted = exchange.draw()
-    assert error(exchange.run("int4"), wanted) < 0.4
+    assert error(exchange.run(codec), wanted) < most
 
 
 def test_a_payload_of_another_size_is_refused():

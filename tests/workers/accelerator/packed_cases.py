@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 import torch
 
-from anabranch.merge.codecs import decode, encode, encoded_bytes
-from anabranch.workers.model.int4 import Int4
+from anabranch.merge.codecs import INTEGER_BITS, decode, encode, encoded_bytes
 from anabranch.workers.model.packed_store import PackedStore
+from anabranch.workers.model.quantized import Quantized
 from anabranch.workers.model.torch_store import TorchStore
 from tests.support.harness import bench, shipped_spec
 from tests.support.training.sessions import joined, run_model, tiny, train_until
@@ -31,14 +31,15 @@ def test_small_tensors_are_joined_without_changing_any_bits(kind, variant):
     assert_joining_changes_no_bits(kind, "standin:1", variant)
 
 
-def test_extreme_values_are_encoded_as_on_the_host():
+@pytest.mark.parametrize(("codec", "bits"), INTEGER_BITS.items())
+def test_extreme_values_are_encoded_as_on_the_host(codec, bits):
     scales = np.float32([0, 1e-44, 1e-38, 1, 4e37, np.inf, np.nan, -np.nan])
     values = (scales[:, None] * np.resize(np.float32([7, -3.5, 2.5, 0.5, -7]), 64)).ravel()
-    expected, span = encode("int4", values), slice(0, values.size)
-    payload = Int4(torch.empty(len(expected), dtype=torch.uint8, device="standin"), values.size)
+    expected, span = encode(codec, values), slice(0, values.size)
+    payload = Quantized(torch.empty(len(expected), dtype=torch.uint8, device="standin"), values.size, bits)
     payload.write(span, torch.from_numpy(values).to("standin"))
     found = payload.read(span).cpu().numpy()
-    np.testing.assert_array_equal(found[:320], decode("int4", expected, values.size)[:320])
+    np.testing.assert_array_equal(found[:320], decode(codec, expected, values.size)[:320])
     assert not np.isfinite(found[320:]).any()
 
 
@@ -54,7 +55,7 @@ def test_an_unsent_snapshot_and_a_skipped_version_cause_no_extra_transfer(standi
 
 
 async def test_a_device_that_rounds_differently_falls_back_with_a_warning(run_url, run_name, monkeypatch, caplog):
-    monkeypatch.setattr(Int4, "advance", lambda self, span, old: (self.read(span) + old).bfloat16())
+    monkeypatch.setattr(Quantized, "advance", lambda self, span, old: (self.read(span) + old).bfloat16())
     model = tiny().to("standin")
     async with bench(run_url, shipped_spec(run_name, task=TASK)) as run, joined(run, "w", model) as session:
         assert not session.packed

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from anabranch.merge.codecs import encoded_bytes
-from anabranch.queue.protocol.messages import GradientCodec
+from anabranch.queue.protocol.messages import GradientCodec, gradient_fragments
 
 MIN_GAIN = 1.05  # New parts must be so much faster, since speeds are noisy and a GPU may compile for a new size.
-# Of a step's computation that its upload and its download may take together. They overlap, and so cost about half of
-# that. bfloat16 may cost more, since the noise of 4 bits shortens Adam's steps (docs/design/quality.md).
-LINK_SHARES: dict[GradientCodec, float] = {"fp32": 0.1, "bf16": 0.2}
+# By how much the links may lengthen a step. 8 bits may cost more, since the noise of 4 bits can harm a model
+# (docs/design/quality.md), but not so much that the planner would prefer local steps.
+LINK_SHARES: dict[GradientCodec, float] = {"fp32": 0.05, "bf16": 0.05, "int8": 0.15}
 NEGLIGIBLE_LINK_S = 0.05  # Transfers that take less are mostly round trips, which no codec shortens.
 MIN_ROUNDED_ELEMENTS = 1 << 16  # The same holds for a gradient with fewer elements.
 FAST_LINK_BYTES_PER_S = 300e6  # On such a link, a few steps in float32 delay no job noticeably.
@@ -38,6 +38,11 @@ def _seconds(parts: Mapping[int, int], speeds: Mapping[int, float]) -> float:
     return max(part / speeds[number] for number, part in parts.items())
 
 
+def transfer_s(codec: GradientCodec, elements: int, bytes_per_s: float) -> float:
+    """Return the time for a gradient's upload and its sum's download. These overlap, except for one fragment."""
+    return (1 + 1 / gradient_fragments(elements)) * encoded_bytes(codec, elements) / bytes_per_s
+
+
 def choose_codec(elements: int, bytes_per_s: float, computation_s: float) -> GradientCodec:
     """Return the most precise codec in which a gradient's upload and the download of its sum cost little.
 
@@ -46,6 +51,6 @@ def choose_codec(elements: int, bytes_per_s: float, computation_s: float) -> Gra
     if elements < MIN_ROUNDED_ELEMENTS or (not computation_s and bytes_per_s >= FAST_LINK_BYTES_PER_S):
         return "fp32"
     for codec, share in LINK_SHARES.items():
-        if 2 * encoded_bytes(codec, elements) / bytes_per_s <= max(NEGLIGIBLE_LINK_S, share * computation_s):
+        if transfer_s(codec, elements, bytes_per_s) <= max(NEGLIGIBLE_LINK_S, share * computation_s):
             return codec
     return "int4"

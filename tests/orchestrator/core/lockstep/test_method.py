@@ -32,6 +32,12 @@ def test_a_fast_link_keeps_lockstep_on_all_workers():
     assert "sum their gradients" in method_of(fleet)
 
 
+def test_a_link_that_affords_eight_bits_gets_those_and_keeps_lockstep():
+    fleet = adapter_on_four(1200, exchange_s=0.5)
+    fleet.reach(20)
+    assert (fleet.deal.parts, fleet.deal.codec) == ([2, 2, 2, 2], "int8")
+
+
 def test_neither_the_workers_shared_trials_nor_the_order_of_their_arrival_end_lockstep():
     fleet = adapter_on_four(500, exchange_s=0.6)
     fleet.reach(20)

@@ -1,4 +1,4 @@
-"""The int4 codec on torch tensors. Finite results have the same bits as those of `merge/kernels/plain.py`."""
+"""The integer codecs on torch tensors. Finite results have the same bits as those of `merge/kernels/plain.py`."""
 
 from __future__ import annotations
 
@@ -8,17 +8,18 @@ from anabranch.merge.codecs import SHARING, linear_bytes
 from anabranch.merge.kernels import kernels_for
 
 
-class Int4:
-    """An int4-quantized vector in the wire format, as a uint8 tensor. Every `span` must start at a group boundary."""
+class Quantized:
+    """An int4 or int8 vector in the wire format, as a uint8 tensor. Every `span` must start at a group boundary."""
 
-    def __init__(self, raw: torch.Tensor, weights: int) -> None:
+    def __init__(self, raw: torch.Tensor, weights: int, bits: int = 4) -> None:
         groups = -(-weights // SHARING)
-        cut = linear_bytes(weights, 4)
+        cut = linear_bytes(weights, bits)
         self.raw = raw
         self.buffers = raw[cut:]  # float32, but not aligned
         self._weights = weights
+        self._bits = bits
         self._scales = raw[: 2 * groups].view(torch.int16)
-        self._codes = raw[2 * groups : cut].view(groups, SHARING // 2)
+        self._codes = raw[2 * groups : cut].view(groups, SHARING * bits // 8)
 
     def write(self, span: slice, values: torch.Tensor) -> None:
         """Encode float32 `values`, and use their memory as scratch space. The payload may be on the host."""
@@ -33,10 +34,15 @@ class Int4:
             return
         largest = values.abs().amax(dim=1)
         # Divide by a tensor, because a backend may replace division by a number with an inexact multiplication.
-        bits = (largest / torch.full_like(largest, 7)).view(torch.int32) & 0x7FFFFFFF
+        most = torch.full_like(largest, 2 ** (self._bits - 1) - 1)
+        bits = (largest / most).view(torch.int32) & 0x7FFFFFFF
         rounded = ((bits.clamp_(1 << 23, 0x7FC00000) + 0xFFFF) >> 16).to(torch.int16)
-        values.mul_(_widened(rounded).reciprocal_()).round_().add_(8)
-        codes.copy_(torch.add(values[:, 0::2], values[:, 1::2], alpha=16).to(torch.uint8))
+        values.mul_(_widened(rounded).reciprocal_()).round_()
+        if self._bits == 8:
+            codes.copy_(values.to(torch.int8).view(torch.uint8))
+        else:
+            values.add_(8)
+            codes.copy_(torch.add(values[:, 0::2], values[:, 1::2], alpha=16).to(torch.uint8))
         scales.copy_(rounded)
 
     def read(self, span: slice, device: torch.device | None = None) -> torch.Tensor:
@@ -45,6 +51,8 @@ class Int4:
         if codes.is_cpu:
             values = codes.new_empty((len(codes), SHARING), dtype=torch.float32)
             self._decode_on_cpu(scales, codes, values)
+        elif self._bits == 8:
+            values = codes.view(torch.int8).float().mul_(_widened(scales))
         else:
             values = torch.stack([codes & 15, codes >> 4], dim=2).view(len(codes), SHARING).float()
             values.sub_(8).mul_(_widened(scales))
