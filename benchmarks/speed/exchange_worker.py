@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -175,6 +175,7 @@ def main(order: Order, rank: int) -> None:
     with (
         _intercepted("send", stopwatch.send),
         _intercepted("apply", stopwatch.apply),
+        patch.object(Replica, "sending_early", lambda *_: nullcontext()),  # Gloo gets a finished gradient too.
         patch.object(StepPace, "speeds", lambda _: (EXAMPLES_PER_S, EXAMPLES_PER_S)),
     ):
         trainer.train()

@@ -333,6 +333,16 @@ class LockstepWorker(JobWorker):
         """Whether this worker trains the first example of the current step, as exactly one replica does."""
         return isinstance(self._task, Deal) and 0 in self._replica.part_of(self._task)
 
+    def backward_pass(self, piece: Piece, factor: float = 1.0) -> AbstractContextManager[None]:
+        """Surround a piece's backward pass, so that the last one can send its gradient while it computes.
+
+        The `factor` is that by which the gradients have yet to be multiplied afterwards.
+        """
+        is_last = any(piece is last for last in self.weighted_pieces[-1:])
+        if is_last and isinstance(self._task, Deal) and self._replica.can_repeat:
+            return self._replica.sending_early(self._task, factor)
+        return nullcontext()
+
     def train_piece(self, piece: Piece, backward: Backward) -> None:
         """Add a piece's weighted gradient, for a front end that cannot reach the loss before its backward pass."""
         part = self._part
@@ -342,7 +352,8 @@ class LockstepWorker(JobWorker):
         self._replica.gradients.scale(part.factor / piece.weight)
         part.factor = piece.weight
         try:
-            part.losses.append(piece.weight * backward(piece))
+            with self.backward_pass(piece, piece.weight):
+                part.losses.append(piece.weight * backward(piece))
         except Exception as error:
             if not piece.is_divided or isinstance(error, AnabranchError) or is_out_of_memory(error):
                 raise

@@ -58,12 +58,14 @@ class Gradients:
 
     Attributes:
         sizes: The elements of each fragment.
+        members: The numbers of the parameters in each fragment.
     """
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter]) -> None:
         self.parameters = list(parameters)
         self._fragments = _cut([parameter.numel() for parameter in parameters])
         self.sizes = [sum(stop - start for _, start, stop in segments) for segments in self._fragments]
+        self.members = [{segment.parameter for segment in segments} - {_PADDING} for segments in self._fragments]
         self._residuals: dict[int, torch.Tensor] = {}  # by fragment
 
     def clear(self) -> None:
@@ -95,16 +97,16 @@ class Gradients:
     # --- sending ------------------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def encode(self, index: int, codec: GradientCodec) -> memoryview:
-        """Return one fragment's payload, in which an absent gradient is zeros. This waits for the device."""
+    def encode(self, index: int, codec: GradientCodec, factor: float = 1.0) -> memoryview:
+        """Encode `factor` times one fragment, in which an absent gradient is zeros. This waits for the device."""
         if codec in INTEGER_BITS:
-            return self._quantized(index, INTEGER_BITS[codec])
-        values = self._joined(index)
+            return self._quantized(index, INTEGER_BITS[codec], factor)
+        values = self._joined(index, factor)
         if (residual := self._residuals.pop(index, None)) is not None:
             values += residual.to(values.device)
         return values.to(_FLOATS[codec]).view(torch.uint8).cpu().numpy().data
 
-    def _quantized(self, index: int, bits: int) -> memoryview:
+    def _quantized(self, index: int, bits: int, factor: float) -> memoryview:
         """A GPU needs few large operations, whereas a CPU is faster if it reads each gradient only once."""
         size = self.sizes[index]
         if index not in self._residuals:
@@ -113,9 +115,10 @@ class Gradients:
         device = self._device(index)
         if device.type == "cpu":
             segments = [segment for segment in self._fragments[index] if segment.parameter != _PADDING]
-            pieces = (piece.detach().float().contiguous().numpy() for piece in self._pieces(segments, device))
-            return quantize(pieces, residual.view(torch.int16).numpy().view("<u2"), bits)
-        values = self._joined(index).add_(residual.to(device))
+            pieces = (piece.detach().float().contiguous() for piece in self._pieces(segments, device))
+            scaled = (piece.numpy() if factor == 1 else piece.mul(factor).numpy() for piece in pieces)
+            return quantize(scaled, residual.view(torch.int16).numpy().view("<u2"), bits)
+        values = self._joined(index, factor).add_(residual.to(device))
         whole = slice(0, size)
         quantized = Quantized(values.new_empty(linear_bytes(size, bits), dtype=torch.uint8), size, bits)
         quantized.write(whole, values.clone())
@@ -123,8 +126,9 @@ class Gradients:
         residual.copy_(values.sub_(quantized.read(whole)).nan_to_num_(0.0, 0.0, 0.0).bfloat16())
         return quantized.raw.cpu().numpy().data
 
-    def _joined(self, index: int) -> torch.Tensor:
-        return torch.cat(list(self._pieces(self._fragments[index], self._device(index)))).float()
+    def _joined(self, index: int, factor: float) -> torch.Tensor:
+        values = torch.cat(list(self._pieces(self._fragments[index], self._device(index)))).float()
+        return values if factor == 1 else values.mul_(factor)
 
     def _pieces(self, segments: Sequence[_Segment], device: torch.device) -> Iterator[torch.Tensor]:
         zero = torch.zeros(1, dtype=torch.float32, device=device)

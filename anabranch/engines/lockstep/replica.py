@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
 from anabranch.engines.lockstep.gradients import SPARSE, Gradients
 from anabranch.engines.lockstep.optimizer_states import Stateful
+from anabranch.engines.lockstep.overlap import Overlap
 from anabranch.engines.lockstep.samples import sample_of
 from anabranch.engines.lockstep.snapshots import Snapshots
 from anabranch.engines.lockstep.transfers import StepTransfers
@@ -19,6 +20,7 @@ from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import (
     Claim,
     Deal,
+    GradientCodec,
     GradientFragment,
     Message,
     Ready,
@@ -76,6 +78,7 @@ class Replica:
         self._transfers = StepTransfers(controls, duties)
         self._snapshots = Snapshots(controls, self._transfers, holders, resumed_step)
         self.gradients = Gradients(controls.store.parameters)
+        self._overlap = Overlap(self.gradients)
         self.grain = grain
         self.can_repeat = True
         self.obstacle = ""
@@ -142,6 +145,7 @@ class Replica:
             if self._serve(deal, step) and deal.parts and deal.number != self._answered and not self.obstacle:
                 self._answered = deal.number
                 self._transfers.forget()
+                self._overlap.forget()
                 return deal
             self._download_early()
             self._wait(deal, step)
@@ -250,12 +254,13 @@ class Replica:
         controls = self._controls
         is_replica = self._incarnation in deal.replicas
         has_answered = is_replica and deal.number == self._answered
-        has_news = bool(deal.parts) and (wants_snapshot or bool(self.obstacle or controls.stopped()))
+        retracts = has_answered and self.has_void_answer
+        has_news = bool(deal.parts) and (wants_snapshot or retracts or bool(self.obstacle or controls.stopped()))
         leaves_founding = self.lineage is None and not deal.replicas and time.monotonic() < self._silent_until
         # The host ignores a message that arrives after its deal is committed.
         is_too_fine = self.grain > self._announced_grain or any(part % self.grain for part in deal.parts)
         if (not has_answered or has_news or is_too_fine) and not leaves_founding:
-            self._announce(deal, step, is_replica=is_replica, wants_snapshot=wants_snapshot)
+            self._announce(deal, step, is_replica=is_replica, wants_snapshot=wants_snapshot, retracts=retracts)
         self._explain(deal, step, is_replica=is_replica)
         controls.client.vitals.idle = not is_replica
         self._transfers.await_news()
@@ -266,7 +271,7 @@ class Replica:
         last, _ = self._announced
         return 0 if last is None else last.grain
 
-    def _announce(self, deal: Deal, step: int, *, is_replica: bool, wants_snapshot: bool) -> None:
+    def _announce(self, deal: Deal, step: int, *, is_replica: bool, wants_snapshot: bool, retracts: bool) -> None:
         ready = Ready(
             incarnation=self._incarnation,
             deal=deal.number if is_replica else 0,  # Otherwise each step of the others would cause a message.
@@ -279,6 +284,7 @@ class Replica:
             wants_snapshot=wants_snapshot,
             is_leaving=self._controls.stopped() is not None,
             obstacle=self.obstacle,
+            retracts=retracts,
         )
         last, sent_at = self._announced
         if ready != last or time.monotonic() - sent_at > REPEAT_S:
@@ -304,9 +310,29 @@ class Replica:
 
     # --- a step -------------------------------------------------------------------------------------------
 
+    def sending_early(self, deal: Deal, factor: float) -> AbstractContextManager[None]:
+        """Surround the last backward pass of a part, whose gradient must be multiplied by `factor`.
+
+        Only a worker that `can_repeat` may use this, because the pass may end with `has_void_answer`.
+        """
+
+        def send(index: int) -> None:
+            if self._is_wanted(deal):
+                self._send_fragment(deal, index, deal.codec, factor, [])
+
+        return self._overlap.during_pass(send) if len(deal.replicas) > 1 else nullcontext()
+
+    @property
+    def has_void_answer(self) -> bool:
+        """Whether the script has changed a gradient that was sent already. `next_task` then gets another deal."""
+        return bool(self._overlap.sent) and not self._overlap.is_safe
+
+    def _is_wanted(self, deal: Deal) -> bool:
+        return self.deal.number == deal.number and not self._transfers.must_stop
+
     def send(self, deal: Deal, trained: TrainedPart) -> None:
         """Answer a deal with the present gradients, unless it has been replaced, or this worker must leave."""
-        if self.deal.number != deal.number or self._transfers.must_stop:
+        if not self._is_wanted(deal) or self.has_void_answer:
             return
         has_others = len(deal.replicas) > 1
         is_compared = has_others and deal.step % SAMPLE_INTERVAL == 0
@@ -315,17 +341,33 @@ class Replica:
             deal=deal.number,
             kinds=self.gradients.kinds() if has_others else b"",
             upload_rate=self._transfers.upload_rate,
+            leads_s=self._overlap.leads_s,
             sample=sample_of(self.gradients.parameters, self._store.buffers) if is_compared else None,
             **vars(trained),
         )
-        if not has_others or not trained.items:
+        unsent = sorted(set(range(len(self.gradients.sizes))) - self._overlap.sent)
+        if not has_others or not trained.items or not unsent:
             self._transfers.post(report)
             return
         codec = "fp32" if SPARSE in report.kinds else deal.codec  # Rounding errors would reach rows that are absent.
-        for index in range(len(self.gradients.sizes)):
-            payload = self.gradients.encode(index, codec)
-            self._transfers.upload_gradient(payload, codec, partial(self._announcement, report, index))
-            self._download_early()
+        for index in unsent:  # The report shares a round trip with the first one.
+            self._send_fragment(deal, index, codec, 1.0, [report] if index == unsent[0] else [])
+
+    def _send_fragment(
+        self, deal: Deal, index: int, codec: GradientCodec, factor: float, before: Sequence[Message]
+    ) -> None:
+        sizes = self.gradients.sizes
+        fragment = partial(
+            GradientFragment,
+            incarnation=self._incarnation,
+            deal=deal.number,
+            index=index,
+            count=len(sizes),
+            elements=sizes[index],
+        )
+        payload = self.gradients.encode(index, codec, factor)
+        self._transfers.upload_gradient(payload, codec, lambda claim: [*before, fragment(claim=claim)])
+        self._download_early()
 
     def await_sum(self, task: Deal | StepSum | None, trained: TrainedPart, step: int) -> StepSum | None:
         """Answer each deal of a step with the present gradients, and replace those by its sum. Else return None."""
@@ -346,19 +388,6 @@ class Replica:
         controls.timer.count_training(vitals, time.monotonic())
         controls.timer.count_step(vitals)
         controls.membership.report_soon()
-
-    def _announcement(self, report: StepReport, index: int, claim: Claim) -> list[Message]:
-        """The report shares a round trip with the first fragment."""
-        sizes = self.gradients.sizes
-        fragment = GradientFragment(
-            incarnation=report.incarnation,
-            deal=report.deal,
-            index=index,
-            count=len(sizes),
-            elements=sizes[index],
-            claim=claim,
-        )
-        return [fragment] if index else [report, fragment]
 
     def _download(self, claim: Claim) -> Future[memoryview | None]:
         return self._transfers.download(claim, 4 * max(self.gradients.sizes))

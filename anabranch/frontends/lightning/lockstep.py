@@ -102,7 +102,8 @@ class SummedSteps:
         if piece is None or self._is_summed:
             original(loss, *args, **named)
             return
-        original(loss if piece.weight == 1 else piece.weight * loss, *args, **named)
+        with self._worker.backward_pass(piece):
+            original(loss if piece.weight == 1 else piece.weight * loss, *args, **named)
         if not self._pieces:
             self._exchange()
 

@@ -31,6 +31,7 @@ class ExchangeProfile:
     overhead_s: float = 0.0  # of the round trips and the host's work
     overhead_workers: int = 1  # with which that was measured
     snapshot_s: float = 0.0  # if that was measured
+    leads_s: tuple[float, ...] = ()  # of the fragments that leave during the backward pass, if that was measured
 
 
 @dataclass(frozen=True)
@@ -51,8 +52,9 @@ def transfer_s(situation: Situation, exchange: ExchangeProfile, parts: dict[int,
     if len(parts) == 1 or not update_s:
         return 0.0
     bytes_per_s = encoded_bytes("int4", exchange.elements) / update_s
-    codec = division.choose_codec(exchange.elements, bytes_per_s, _computation_s(situation, exchange, parts))
-    return division.transfer_s(codec, exchange.elements, bytes_per_s)
+    computation_s = _computation_s(situation, exchange, parts)
+    codec = division.choose_codec(exchange.elements, bytes_per_s, computation_s, exchange.leads_s)
+    return division.transfer_s(codec, exchange.elements, bytes_per_s, exchange.leads_s)
 
 
 def _computation_s(situation: Situation, exchange: ExchangeProfile, parts: dict[int, int]) -> float:

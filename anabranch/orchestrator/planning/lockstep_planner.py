@@ -112,7 +112,9 @@ class LockstepPlanner:
 
     def _exchange(self, situation: Situation) -> ExchangeProfile:
         measured = self._state.exchange
-        profile = ExchangeProfile(measured.elements, measured.grain, snapshot_s=measured.publishing_s)
+        profile = ExchangeProfile(
+            measured.elements, measured.grain, snapshot_s=measured.publishing_s, leads_s=measured.leads_s
+        )
         if measured.exchange_s and measured.parts.keys() <= situation.workers.keys():
             links_s = lockstep.transfer_s(situation, profile, measured.parts)
             self._overhead = max(0.0, measured.exchange_s - links_s), len(measured.parts)

@@ -718,6 +718,7 @@ class Ready(Message):
     wants_snapshot: bool = False  # Its script is about to evaluate or to save.
     is_leaving: bool = False  # It waits only to learn whether the job needs a last snapshot from it.
     obstacle: Text = ""  # why it needs local steps from now on
+    retracts: bool = False  # The fragments that it has sent for this deal are void, so it needs another one.
 
 
 class GradientFragment(Message):
@@ -741,7 +742,10 @@ class ModelSample(_StrictMessageBase):
 
 
 class StepReport(Message):
-    """A replica's answer to a `Deal` with parts. A gradient follows if it has `items`, and there are others."""
+    """A replica's answer to a `Deal` with parts. A gradient belongs to it if it has `items`, and there are others.
+
+    Some fragments of that gradient may come before this message, which confirms them.
+    """
 
     incarnation: Count
     deal: Count
@@ -752,6 +756,8 @@ class StepReport(Message):
     kinds: GradientKinds = b""
     exchange_s: Seconds = 0.0  # its usual time from its gradient to the sum; 0 if unknown with these replicas
     upload_rate: Rate = 0.0  # in bytes per second; 0 if unknown
+    #: How long before the end of its backward pass each of those early fragments was ready.
+    leads_s: Annotated[list[Seconds], Field(max_length=MAX_GRADIENT_FRAGMENTS)] = []
     sample: ModelSample | None = None  # in some steps, of its model before them
 
 

@@ -22,7 +22,7 @@ _TRAINER = "trl.trainer.sft_trainer"
 
 
 class Pace:
-    """Sleeps at the end of each forward pass, and in each backward pass before the first layer."""
+    """Sleeps at the end of each forward pass, and in each backward pass before every layer."""
 
     def __init__(self, job: Job, stretch: float, folder: Path) -> None:
         self._job = job
@@ -30,6 +30,7 @@ class Pace:
         self._folder = folder
         self._examples = 0
         self._deadline = 0.0  # of the current micro-batch
+        self._backward_s = 0.0
 
     def pad(self, model_class: Any, layer_class: Any) -> None:
         forward = model_class.forward
@@ -45,8 +46,9 @@ class Pace:
         @functools.wraps(layer_forward)
         def watched_forward(layer: Any, *arguments: Any, **named: Any) -> Any:
             hidden = layer_forward(layer, *arguments, **named)
-            if layer.self_attn.layer_idx == 0 and hidden.requires_grad:
-                hidden.register_hook(self._end_backward)
+            if hidden.requires_grad:
+                share_below = layer.self_attn.layer_idx / layer.self_attn.config.num_hidden_layers
+                hidden.register_hook(functools.partial(self._reach_layer, share_below))
             return hidden
 
         model_class.forward = padded_forward
@@ -57,10 +59,13 @@ class Pace:
         time.sleep(max(0.0, began + FORWARD_SHARE * both_s - time.monotonic()))
         self._examples = examples
         self._deadline = began + both_s
+        self._backward_s = (1 - FORWARD_SHARE) * both_s
 
-    def _end_backward(self, _gradient: object) -> None:
-        reports.report(self._folder, "batch", examples=self._examples)
-        time.sleep(max(0.0, self._deadline - time.monotonic()))
+    def _reach_layer(self, share_below: float, _gradient: object) -> None:
+        """A gradient that is sent during the pass must not exist sooner than it would on a GPU."""
+        if not share_below:
+            reports.report(self._folder, "batch", examples=self._examples)
+        time.sleep(max(0.0, self._deadline - share_below * self._backward_s - time.monotonic()))
 
 
 def _report_training(trainer_class: Any, folder: Path) -> None:

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -31,6 +31,7 @@ class Result:
     examples: int  # that it has trained
     scale: float | None
     log: list
+    early: list = field(default_factory=list)  # the steps in which it has sent during its backward pass
 
     def logged(self, name):
         return {entry["step"]: entry[name] for entry in self.log if name in entry}

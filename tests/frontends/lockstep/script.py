@@ -14,7 +14,11 @@ from pathlib import Path
 import torch
 import transformers
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
+from anabranch.engines.lockstep.transfers import StepTransfers
+from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward
+from anabranch.queue.protocol import messages
 from tests.support.wait import wait_until_sync
 
 
@@ -30,6 +34,8 @@ class Options:
     arguments: dict = field(default_factory=dict)  # of the Trainer
     overflows_at: list = field(default_factory=list)  # examples whose gradient is infinite under a scaler
     stops_at: int = 0
+    fragment_elements: int = 0  # of a gradient, so that even a small model has several
+    reenters_at: int = 0  # From this step on, a backward pass adds twice to the gradients of some layers.
 
 
 @dataclass
@@ -57,6 +63,11 @@ class Regression(nn.Module):
     def forward(self, input_ids, target, number):
         hidden = self.table(input_ids).mean(1)
         output = self.layers(hidden)
+        if options.reenters_at:
+            reenters = next_step() >= options.reenters_at and hidden.requires_grad
+            output = output + (
+                checkpoint(self.layers, -hidden, use_reentrant=True) if reenters else self.layers(-hidden)
+            )
         is_rare = number % 37 == 0
         if is_rare.any():
             output = output + is_rare[:, None] * self.rare(hidden)
@@ -90,6 +101,10 @@ def regression():
     targets = torch.stack([inputs.float().mean(1) / 25, (inputs[:, 0] % 3).float()], 1)
     rows = [{"input_ids": x, "target": y, "number": n} for n, (x, y) in enumerate(zip(inputs, targets, strict=True))]
     return Regression(), rows, transformers.default_data_collator
+
+
+def next_step():
+    return max(made, default=0) + 1
 
 
 def make_step(number, model):
@@ -172,6 +187,7 @@ def flat(model):
 def store_result(model, first, scale, log):
     moved = (flat(model) - first)[:: 1 + len(first) // 5000].tolist()
     result = {"moved": moved, "made": made, "examples": sum(trained), "scale": scale, "log": log}
+    result["early"] = sorted(early)
     Path("result.json").write_text(json.dumps(result))
     torch.save(model.state_dict(), "weights.pt")
 
@@ -180,10 +196,21 @@ def begin(of_job, of_machine):
     global options, machine
     options = Options(**of_job)
     machine = Machine(**of_machine)
+    if options.fragment_elements:
+        messages.GRADIENT_FRAGMENT_ELEMENTS = options.fragment_elements
+        upload = StepTransfers.upload_gradient
+
+        def noting_upload(*arguments):
+            if is_in_backward():
+                early.add(next_step())
+            upload(*arguments)
+
+        StepTransfers.upload_gradient = noting_upload
 
 
 made = []
 trained = []
+early = set()  # the steps in which a fragment has left during the backward pass
 
 if __name__ == "__main__":
     begin(json.loads(sys.argv[1]), json.loads(os.environ["MACHINE"]))

@@ -36,6 +36,8 @@ class Worker:
     is_leaving: bool = False
     bad_items: range = range(0)  # for which its loss is not finite
     sample: msg.ModelSample | None = None
+    leads_s: tuple = ()
+    retracts_at: int | None = None  # a step in which it sends a wrong gradient once, and then notices that
     busy_until: float = 0.0
     answered: int = 0
     own_part: tuple = ()
@@ -98,10 +100,19 @@ class Worker:
         if self.fleet.puppets[self.name].silent:
             self.fleet.engine.at(self.fleet.now + 1.0, partial(self._send, deal, part))
             return
+        if self.retracts_at == deal.step:
+            self.retracts_at = None
+            self._send_fragments(deal, (-1,))
+            self.say(msg.Ready, deal=deal.number, step=self.step, lineage=self.lineage, retracts=True)
+            return
         size = len(part)
         loss = math.nan if any(item in self.bad_items for item in part) else size
         measured = {"upload_rate": self.upload_rate, "exchange_s": self.fleet.exchange_s, "sample": self.sample}
+        measured["leads_s"] = list(self.leads_s)
         self.say(msg.StepReport, deal=deal.number, tokens=size, items=size, loss=loss, **measured)
+        self._send_fragments(deal, part)
+
+    def _send_fragments(self, deal, part):
         for index in range(FRAGMENTS if part and len(deal.replicas) > 1 else 0):
             stored = self.fleet.put(self.name, part)
             self.say(msg.GradientFragment, deal=deal.number, index=index, count=FRAGMENTS, elements=64, claim=stored)

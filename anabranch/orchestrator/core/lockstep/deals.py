@@ -134,4 +134,5 @@ def _divide(state: State, job: JobState, lockstep: Lockstep) -> None:
     if has_other_replicas or exchange.commits % CODEC_INTERVAL == FIRST_CODEC_CHOICE:
         speed = sum(live[number].items_per_s or live[number].alone_per_s for number in parts)
         rate = min(exchange.upload_rates.get(number) or math.inf for number in parts)
-        lockstep.change(codec=division.choose_codec(exchange.elements, rate, speed and job.recipe.step_items / speed))
+        computation_s = speed and job.recipe.step_items / speed
+        lockstep.change(codec=division.choose_codec(exchange.elements, rate, computation_s, exchange.leads_s))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.queue.protocol.messages import GradientCodec, gradient_fragments
@@ -38,12 +38,20 @@ def _seconds(parts: Mapping[int, int], speeds: Mapping[int, float]) -> float:
     return max(part / speeds[number] for number, part in parts.items())
 
 
-def transfer_s(codec: GradientCodec, elements: int, bytes_per_s: float) -> float:
-    """Return the time for a gradient's upload and its sum's download. These overlap, except for one fragment."""
-    return (1 + 1 / gradient_fragments(elements)) * encoded_bytes(codec, elements) / bytes_per_s
+def transfer_s(codec: GradientCodec, elements: int, bytes_per_s: float, leads_s: Sequence[float]) -> float:
+    """Return the time that the links need from the end of a backward pass until the whole sum is downloaded.
+
+    Suppose that four fragments take 1 s each. Their uploads end after 4 s, and the last download after 5 s. If three
+    of them were ready 1, 2 and 3 s before the pass ended, as `leads_s` says, only 2 s remain.
+    """
+    count = gradient_fragments(elements)
+    fragment_s = encoded_bytes(codec, elements) / bytes_per_s / count
+    latest_first = sorted([*leads_s, *[0.0] * count][:count])
+    uploads_s = max(left * fragment_s - lead_s for left, lead_s in enumerate(latest_first, 1))
+    return max(0.0, uploads_s) + fragment_s
 
 
-def choose_codec(elements: int, bytes_per_s: float, computation_s: float) -> GradientCodec:
+def choose_codec(elements: int, bytes_per_s: float, computation_s: float, leads_s: Sequence[float]) -> GradientCodec:
     """Return the most precise codec in which a gradient's upload and the download of its sum cost little.
 
     `computation_s` is 0 until a step has been timed. A fast link rounds nothing before that.
@@ -51,6 +59,6 @@ def choose_codec(elements: int, bytes_per_s: float, computation_s: float) -> Gra
     if elements < MIN_ROUNDED_ELEMENTS or (not computation_s and bytes_per_s >= FAST_LINK_BYTES_PER_S):
         return "fp32"
     for codec, share in LINK_SHARES.items():
-        if transfer_s(codec, elements, bytes_per_s) <= max(NEGLIGIBLE_LINK_S, share * computation_s):
+        if transfer_s(codec, elements, bytes_per_s, leads_s) <= max(NEGLIGIBLE_LINK_S, share * computation_s):
             return codec
     return "int4"

@@ -87,6 +87,7 @@ class Exchange:
     elements: int = 0  # of a gradient
     upload_rates: dict[int, float] = field(default_factory=dict)
     exchange_s: float = 0.0  # from the last gradient to the sum, with the present replicas and codec; 0 if unknown
+    leads_s: tuple[float, ...] = ()  # as in `StepReport`, of the replica whose pass overlaps least
     parts: dict[int, int] = field(default_factory=dict)  # of the last deal that had any
     recent_s: list[float] = field(default_factory=list)  # the durations of the last deals that were completed
     commits: int = 0

@@ -152,7 +152,8 @@ def _ready(state: State, job: JobState, lockstep: Lockstep, ready: Ready, now: f
         exchange.answers.note(now)
     elif (ready.wants_snapshot or ready.is_leaving) and not lockstep.has_current_snapshot:
         exchange.wants_snapshot = True
-    is_blocked = was_replica and (number not in deal.replicas or bool(ready.obstacle and deal.parts))
+    will_not_answer = bool(deal.parts) and (ready.retracts or bool(ready.obstacle))
+    is_blocked = was_replica and (number not in deal.replicas or will_not_answer)
     if is_blocked or deals.is_outdated(state, job, lockstep, now):
         yield from deals.issue(state, job, lockstep, now)
 
@@ -231,6 +232,7 @@ def _commit_if_complete(state: State, job: JobState, lockstep: Lockstep, now: fl
             lockstep.items[member.name] = lockstep.items.get(member.name, 0) + report.items
         exchange.upload_rates[report.incarnation] = report.upload_rate
     exchange.exchange_s = min(report.exchange_s for report in reports)  # The others also wait for the last one.
+    exchange.leads_s = tuple(min((report.leads_s for report in reports if report.items), key=sum, default=()))
     keep(exchange.recent_s, now - answers.dealt_at, RECENT_DEALS)
     exchange.commits += 1
     yield from deals.issue(state, job, lockstep, now)

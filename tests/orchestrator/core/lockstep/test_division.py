@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.orchestrator.core.lockstep.division import choose_codec, divide
+from anabranch.orchestrator.core.lockstep.division import choose_codec, divide, transfer_s
 
 MEGABIT = 125_000
 
@@ -50,4 +50,18 @@ def test_parts_stay_until_others_are_clearly_faster():
     ],
 )
 def test_the_codec_has_the_most_bits_that_cost_little(elements, megabits, computation_s, codec):
-    assert choose_codec(elements, megabits * MEGABIT, computation_s) == codec
+    assert choose_codec(elements, megabits * MEGABIT, computation_s, ()) == codec
+
+
+@pytest.mark.parametrize(
+    ("leads_s", "seconds"),
+    [((), 5), ((1, 2, 3), 2), ((0.5, 1, 1.5), 3.5), ((9, 9), 3), ((9, 9, 9, 9), 1), ((1, 1, 1, 1, 1), 4)],
+)
+def test_only_the_transfers_after_the_backward_pass_cost_time(leads_s, seconds):
+    """Each of four fragments needs a second in each direction."""
+    assert transfer_s("fp32", 8_000_000, 8e6, leads_s) == pytest.approx(seconds)
+
+
+def test_a_backward_pass_that_hides_the_transfers_affords_more_bits():
+    leads_s = [0.12 * later for later in range(10)]
+    assert [choose_codec(20_000_000, 133 * MEGABIT, 3.5, one) for one in ((), leads_s)] == ["int4", "int8"]

@@ -38,6 +38,15 @@ def test_a_link_that_affords_eight_bits_gets_those_and_keeps_lockstep():
     assert (fleet.deal.parts, fleet.deal.codec) == ([2, 2, 2, 2], "int8")
 
 
+@pytest.mark.parametrize(("overlapping", "codec"), [("near a b c", "int8"), ("near a b", "int4")])
+def test_more_bits_need_every_replica_to_send_during_its_backward_pass(overlapping, codec):
+    fleet = adapter_on_four(500, exchange_s=0.3)
+    for name in overlapping.split():
+        fleet.workers[name].leads_s = [0.12 * later for later in range(10)]
+    fleet.reach(25)
+    assert (fleet.deal.parts, fleet.deal.codec) == ([2, 2, 2, 2], codec)
+
+
 def test_neither_the_workers_shared_trials_nor_the_order_of_their_arrival_end_lockstep():
     fleet = adapter_on_four(500, exchange_s=0.6)
     fleet.reach(20)

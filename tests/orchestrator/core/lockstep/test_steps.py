@@ -45,6 +45,14 @@ def test_the_status_counts_the_replicas_as_current_and_as_participating():
     assert [member["behind"] for member in shown["members"]] == [0, 0]
 
 
+def test_fragments_that_a_replica_retracts_enter_no_step_and_nobody_is_dropped():
+    fleet = fleet_of("a", "b")
+    fleet.workers["b"].retracts_at = 10
+    fleet.finish()
+    assert sum(deal.step == 10 for deal in told(msg.Deal, fleet.log)) == 2
+    assert not said(fleet, "go on without it")
+
+
 def test_a_single_replica_sends_no_gradient():
     fleet = fleet_of("a")
     fleet.finish()
