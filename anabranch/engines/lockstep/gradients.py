@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -26,6 +27,19 @@ class _Segment(NamedTuple):
     parameter: int
     start: int
     stop: int
+
+
+def by_layers(named: Mapping[str, torch.nn.Parameter]) -> list[torch.nn.Parameter]:
+    """Sort parameters by their names and the numbers in those, so that a fragment holds neighboring layers.
+
+    A backward pass then completes one fragment after another. The run's layout mixes the layers instead, and a
+    model's own order may differ between workers.
+    """
+
+    def key(name: str) -> list[int | str]:
+        return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", name)]
+
+    return [named[name] for name in sorted(named, key=key)]
 
 
 def _cut(sizes: Sequence[int]) -> list[list[_Segment]]:

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
-from anabranch.engines.lockstep.gradients import SPARSE, Gradients
+from anabranch.engines.lockstep.gradients import SPARSE, Gradients, by_layers
 from anabranch.engines.lockstep.optimizer_states import Stateful
 from anabranch.engines.lockstep.overlap import Overlap
 from anabranch.engines.lockstep.samples import sample_of
@@ -77,7 +77,7 @@ class Replica:
         self._store = controls.store
         self._transfers = StepTransfers(controls, duties)
         self._snapshots = Snapshots(controls, self._transfers, holders, resumed_step)
-        self.gradients = Gradients(controls.store.parameters)
+        self.gradients = Gradients(by_layers(controls.store.named_parameters))
         self._overlap = Overlap(self.gradients)
         self.grain = grain
         self.can_repeat = True

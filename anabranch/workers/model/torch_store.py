@@ -109,6 +109,10 @@ class TorchStore:
         return [part[1] for parts in self._parts for part in parts]
 
     @property
+    def named_parameters(self) -> dict[str, torch.nn.Parameter]:
+        return {name: parameter for parts in self._parts for name, parameter, _, _ in parts}
+
+    @property
     def buffers(self) -> list[Buffer]:
         return [buffer for of_fragment in self._buffers for buffer in of_fragment.buffers]
 
