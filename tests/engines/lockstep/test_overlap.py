@@ -4,9 +4,11 @@ import pytest
 import torch
 from torch import nn
 
-from anabranch.engines.lockstep.gradients import Gradients
+from anabranch.engines.lockstep.gradients import Gradients, by_layers
 from anabranch.engines.lockstep.overlap import Overlap
+from anabranch.merge.fragments import TensorSpec, plan_layout
 from anabranch.merge.gradient_sum import GRADIENT_CODECS
+from anabranch.workers.model.torch_store import TorchStore
 
 
 class Worker:
@@ -55,6 +57,13 @@ def test_the_last_layers_leave_before_the_pass_has_reached_the_first(worker):
     assert worker.overlap.is_safe
     assert worker.overlap.leads_s == sorted(worker.overlap.leads_s, reverse=True)
     assert not any(parameter._post_accumulate_grad_hooks for parameter in worker.model.parameters())
+
+
+def test_the_layers_that_a_layout_has_mixed_come_in_their_order():
+    model = nn.Sequential(*(nn.Linear(4, 4, bias=False) for _ in range(12)))
+    store = TorchStore(model, plan_layout([TensorSpec(name, (4, 4)) for name in model.state_dict()], 4))
+    assert list(store.named_parameters) != list(dict(model.named_parameters()))
+    assert list(map(id, by_layers(store.named_parameters))) == list(map(id, model.parameters()))
 
 
 def test_a_fragment_waits_for_an_absent_gradient_but_not_for_a_frozen_parameter(worker):

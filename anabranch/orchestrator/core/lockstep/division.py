@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from anabranch.merge.codecs import encoded_bytes
+from anabranch.merge.codecs import INTEGER_BITS, encoded_bytes
 from anabranch.queue.protocol.messages import GradientCodec, gradient_fragments
 
 MIN_GAIN = 1.05  # New parts must be so much faster, since speeds are noisy and a GPU may compile for a new size.
@@ -54,11 +54,13 @@ def transfer_s(codec: GradientCodec, elements: int, bytes_per_s: float, leads_s:
 def choose_codec(elements: int, bytes_per_s: float, computation_s: float, leads_s: Sequence[float]) -> GradientCodec:
     """Return the most precise codec in which a gradient's upload and the download of its sum cost little.
 
-    `computation_s` is 0 until a step has been timed. A fast link rounds nothing before that.
+    `computation_s` is 0 until a step has been timed. A fast link rounds nothing before that. The `leads_s` do not
+    count for a float codec. It gives the same model as 8 bits, and its hidden bytes would still cost CPU time.
     """
     if elements < MIN_ROUNDED_ELEMENTS or (not computation_s and bytes_per_s >= FAST_LINK_BYTES_PER_S):
         return "fp32"
     for codec, share in LINK_SHARES.items():
-        if transfer_s(codec, elements, bytes_per_s, leads_s) <= max(NEGLIGIBLE_LINK_S, share * computation_s):
+        link_s = transfer_s(codec, elements, bytes_per_s, leads_s if codec in INTEGER_BITS else ())
+        if link_s <= max(NEGLIGIBLE_LINK_S, share * computation_s):
             return codec
     return "int4"

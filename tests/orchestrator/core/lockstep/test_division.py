@@ -62,6 +62,7 @@ def test_only_the_transfers_after_the_backward_pass_cost_time(leads_s, seconds):
     assert transfer_s("fp32", 8_000_000, 8e6, leads_s) == pytest.approx(seconds)
 
 
-def test_a_backward_pass_that_hides_the_transfers_affords_more_bits():
+def test_a_backward_pass_that_hides_the_transfers_affords_eight_bits_but_no_floats():
     leads_s = [0.12 * later for later in range(10)]
     assert [choose_codec(20_000_000, 133 * MEGABIT, 3.5, one) for one in ((), leads_s)] == ["int4", "int8"]
+    assert choose_codec(20_000_000, 400 * MEGABIT, 3.5, leads_s) == "int8"
