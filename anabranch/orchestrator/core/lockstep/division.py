@@ -55,7 +55,7 @@ def choose_codec(elements: int, bytes_per_s: float, computation_s: float, leads_
     """Return the most precise codec in which a gradient's upload and the download of its sum cost little.
 
     `computation_s` is 0 until a step has been timed. A fast link rounds nothing before that. The `leads_s` do not
-    count for a float codec. It gives the same model as 8 bits, and its hidden bytes would still cost CPU time.
+    count for a float codec. It is hardly better than 8 bits, and its hidden bytes would still cost CPU time.
     """
     if elements < MIN_ROUNDED_ELEMENTS or (not computation_s and bytes_per_s >= FAST_LINK_BYTES_PER_S):
         return "fp32"
