@@ -137,3 +137,12 @@ def test_the_factor_of_an_early_fragment_equals_scaling_it_first(codec, worker):
     early = bytes(Gradients(worker.gradients.parameters).encode(1, codec, 0.3))
     worker.gradients.scale(0.3)
     assert early == bytes(worker.gradients.encode(1, codec))
+
+
+@pytest.mark.slow
+def test_a_compiled_model_keeps_its_one_graph(worker):
+    graphs = []
+    compiled = torch.compile(worker.model, backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True)
+    sent = [len(worker.step(lambda _: compiled(torch.randn(4, 16)).sum().backward())) for _ in range(3)]
+    compiled(torch.randn(4, 16))
+    assert (sent, len(graphs)) == ([3, 3, 3], 1)
