@@ -334,6 +334,7 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
         "wants_snapshot": st.booleans(),
         "is_leaving": st.booleans(),
         "obstacle": st.sampled_from(["", "the script skips the rest of an epoch"]),
+        "retracts": st.booleans(),
     },
     "gradient_fragment": {
         "incarnation": count,
@@ -353,6 +354,7 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
         "kinds": st.binary(),
         "exchange_s": seconds,
         "upload_rate": seconds,
+        "leads_s": st.lists(seconds, max_size=4),
         "sample": st.none() | st.builds(messages.ModelSample, weights=st.lists(finite, max_size=4), spacing=seconds),
     },
     "published": {
