@@ -4,6 +4,7 @@ Its argument is JSON with the fields of `Options`. `MACHINE` in the environment 
 """
 
 import json
+import multiprocessing
 import sys
 import time
 from dataclasses import dataclass, field
@@ -188,6 +189,7 @@ def main():
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # Under `-m`, every other kind of process imports the script again.
     options = Options(**json.loads(sys.argv[1]))
     machine = Machine.of_this_process()
     main()

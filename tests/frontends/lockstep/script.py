@@ -4,6 +4,7 @@ Its argument is JSON with the fields of `Options`. `MACHINE` in the environment 
 """
 
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -213,5 +214,6 @@ trained = []
 early = set()  # the steps in which a fragment has left during the backward pass
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # Under `-m`, every other kind of process imports the script again.
     begin(json.loads(sys.argv[1]), json.loads(os.environ["MACHINE"]))
     main()

@@ -6,6 +6,7 @@ Each writes the examples and learning rates of its steps to FOLDER/NAME.steps, a
 """
 
 import json
+import multiprocessing
 import os
 import sys
 import time
@@ -132,4 +133,5 @@ def main(kind, folder, name, options="{}"):
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # Under `-m`, every other kind of process imports the script again.
     main(*sys.argv[1:])
