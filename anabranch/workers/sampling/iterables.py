@@ -22,7 +22,7 @@ from anabranch.errors import UsageError
 from anabranch.workers.data_order import derive_seed
 from anabranch.workers.sampling.streams import begin_pass, generators_of
 
-COUNTING_S = 30.0  # after which a pass is taken to be endless
+COUNTING_S = 30.0  # from its first batch, after which a pass is taken to be endless
 KEPT_BYTES = 256 << 20  # of the counted batches
 
 _REMEDY = "set max_steps, or limit_train_batches to the batches of an epoch"
@@ -80,11 +80,13 @@ class Batches(IterableDataset[Any]):
 
 def _read_pass(batches: Iterator[Any], name: str) -> tuple[int, list[bytes] | None]:
     """Count the batches. They are kept in pickled form, which has a known size and occupies no GPU."""
-    deadline = time.monotonic() + COUNTING_S
+    deadline = 0.0
     kept: list[bytes] | None = []
     size = 0
     kept_bytes = 0
     for batch in batches:
+        if not size:  # Before that, a loader may have started its processes or filled a buffer.
+            deadline = time.monotonic() + COUNTING_S
         size += 1
         if time.monotonic() > deadline:
             raise UsageError(
