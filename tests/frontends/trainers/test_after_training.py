@@ -3,6 +3,7 @@
 import asyncio
 import io
 import pickle
+import weakref
 from contextlib import nullcontext
 from decimal import Decimal
 from functools import partial
@@ -81,7 +82,8 @@ def ours_within(root):
             if str(getattr(value, "__module__", "")).startswith("anabranch"):
                 found.add(repr(value))
                 return "ours"
-            return "theirs" if isinstance(value, FunctionType | type) else None
+            # Accelerate has weak references to the loaders that any script of this process has not finished.
+            return "theirs" if isinstance(value, FunctionType | type | weakref.ref) else None
 
     Finder(io.BytesIO()).dump(root)
     return found
