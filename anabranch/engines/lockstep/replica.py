@@ -14,6 +14,7 @@ from anabranch.engines.lockstep.optimizer_states import Stateful
 from anabranch.engines.lockstep.overlap import Overlap
 from anabranch.engines.lockstep.samples import sample_of
 from anabranch.engines.lockstep.snapshots import Snapshots
+from anabranch.engines.lockstep.statistics import Statistics
 from anabranch.engines.lockstep.transfers import StepTransfers
 from anabranch.engines.spares import adopt_missed_versions
 from anabranch.errors import UsageError
@@ -79,6 +80,8 @@ class Replica:
         self._snapshots = Snapshots(controls, self._transfers, holders, resumed_step)
         self.gradients = Gradients(by_layers(controls.store.named_parameters))
         self._overlap = Overlap(self.gradients)
+        self._statistics = Statistics(controls.store.buffers)
+        self._sizes = list(filter(None, [*self.gradients.sizes, self._statistics.size]))  # of all fragments
         self.grain = grain
         self.can_repeat = True
         self.obstacle = ""
@@ -318,7 +321,7 @@ class Replica:
 
         def send(index: int) -> None:
             if self._is_wanted(deal):
-                self._send_fragment(deal, index, deal.codec, factor, [])
+                self._send_fragment(deal, index, self.gradients.encode(index, deal.codec, factor), deal.codec, [])
 
         return self._overlap.during_pass(send) if len(deal.replicas) > 1 else nullcontext()
 
@@ -345,27 +348,29 @@ class Replica:
             sample=sample_of(self.gradients.parameters, self._store.buffers) if is_compared else None,
             **vars(trained),
         )
-        unsent = sorted(set(range(len(self.gradients.sizes))) - self._overlap.sent)
+        unsent = sorted(set(range(len(self._sizes))) - self._overlap.sent)
         if not has_others or not trained.items or not unsent:
             self._transfers.post(report)
             return
         codec = "fp32" if SPARSE in report.kinds else deal.codec  # Rounding errors would reach rows that are absent.
         for index in unsent:  # The report shares a round trip with the first one.
-            self._send_fragment(deal, index, codec, 1.0, [report] if index == unsent[0] else [])
+            before = [report] if index == unsent[0] else []
+            if index < len(self.gradients.sizes):
+                self._send_fragment(deal, index, self.gradients.encode(index, codec), codec, before)
+            else:
+                self._send_fragment(deal, index, self._statistics.encode(trained.items), "fp32", before)
 
     def _send_fragment(
-        self, deal: Deal, index: int, codec: GradientCodec, factor: float, before: Sequence[Message]
+        self, deal: Deal, index: int, payload: memoryview, codec: GradientCodec, before: Sequence[Message]
     ) -> None:
-        sizes = self.gradients.sizes
         fragment = partial(
             GradientFragment,
             incarnation=self._incarnation,
             deal=deal.number,
             index=index,
-            count=len(sizes),
-            elements=sizes[index],
+            count=len(self._sizes),
+            elements=self._sizes[index],
         )
-        payload = self.gradients.encode(index, codec, factor)
         self._transfers.upload_gradient(payload, codec, lambda claim: [*before, fragment(claim=claim)])
         self._download_early()
 
@@ -390,7 +395,7 @@ class Replica:
         controls.membership.report_soon()
 
     def _download(self, claim: Claim) -> Future[memoryview | None]:
-        return self._transfers.download(claim, 4 * max(self.gradients.sizes))
+        return self._transfers.download(claim, 4 * max(self._sizes))
 
     def _download_early(self) -> None:
         for summed in self._controls.client.summed:
@@ -411,6 +416,9 @@ class Replica:
         if len(complete) < len(payloads):
             self._lost_sum = deal.lineage
             return False
+        if complete and self._statistics.size:
+            _, statistics = complete.pop()
+            self._statistics.replace(statistics, total.items)
         if complete:
             self.gradients.replace(complete, total.kinds)
         self.lineage = deal.lineage

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
+from anabranch.engines.lockstep.statistics import running_statistics
 from anabranch.queue.protocol.messages import MAX_SAMPLED_WEIGHTS, ModelSample
 from anabranch.workers.model.tensors import Buffer
 
@@ -18,7 +19,7 @@ def sample_of(parameters: Sequence[torch.Tensor], buffers: Sequence[Buffer]) -> 
     device = chosen[0].device
     # An odd stride visits different columns of a matrix.
     weights = [one.reshape(-1)[:: one.numel() // each | 1][:each].to(device) for one in chosen]
-    statistics = _checksum((one.value for one in buffers if not one.is_copied), device)
+    statistics = _checksum((one.value for one in running_statistics(buffers)), device)
     others = _checksum((one.value for one in buffers if one.is_copied), device)
     values = torch.cat([*weights, statistics, others]).float().nan_to_num_(0.0, 0.0, 0.0).tolist()
     spacing = max(torch.finfo(dtype).eps for dtype in {one.dtype for one in chosen} | {torch.float32})

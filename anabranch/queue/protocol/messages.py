@@ -361,7 +361,7 @@ class FactsRequest(Message):
 
 
 class StateRequest(Message):
-    """Requests a peer's inner optimizer state (`--warm-start`), excluding peers that already failed."""
+    """Requests a peer's inner optimizer state for a warm start, excluding peers that already failed."""
 
     incarnation: Count
     not_from: Annotated[list[Count], Field(max_length=16)] = []  # incarnations
@@ -700,8 +700,8 @@ GradientKinds = Annotated[bytes, Field(max_length=32 * 1024)]
 
 
 def gradient_fragments(elements: int) -> int:
-    """Return the number of fragments in which a gradient travels."""
-    return max(1, min(MAX_GRADIENT_FRAGMENTS, -(-elements // GRADIENT_FRAGMENT_ELEMENTS)))
+    """Return the number of fragments in which a gradient travels. A model's running statistics may add one."""
+    return max(1, min(MAX_GRADIENT_FRAGMENTS - 1, -(-elements // GRADIENT_FRAGMENT_ELEMENTS)))
 
 
 class Ready(Message):

@@ -22,5 +22,6 @@ def test_each_tensor_changes_its_own_field():
 
     for parameter in model.parameters():
         assert changed_by(parameter) == ["weights"]
-    assert changed_by(model[1].running_mean) == changed_by(model[1].num_batches_tracked) == ["statistics"]
+    assert changed_by(model[1].running_mean) == ["statistics"]
+    assert changed_by(model[1].num_batches_tracked) == [], "each replica counts its own batches"
     assert changed_by(model.usage) == ["buffers"]

@@ -1,7 +1,7 @@
 """Compares samples of the replicas' models with the lead worker's.
 
 All replicas apply the same gradient, so only their kernels' rounding should set their weights apart. Such replicas
-have *drifted*, as have those whose normalization layers have seen other examples, and they load the next snapshot.
+have *drifted*, as have those whose normalization layers have other statistics, and they load the next snapshot.
 Any other difference means that the script changes its model in a way that depends on the worker, as by its own loss.
 """
 

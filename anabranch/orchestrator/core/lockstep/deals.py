@@ -110,7 +110,7 @@ def snapshot_interval_s(snapshot_s: float) -> float:
 
 
 def _publisher(state: State, lockstep: Lockstep) -> int:
-    """Choose the replica with the largest part, since one without any has not updated its running statistics."""
+    """Choose the replica with the largest part, whose layers have counted the most batches."""
     deal = lockstep.deal
     return max(deal.replicas, key=lambda number: (number not in deal.loaders, state.exchange.parts.get(number, 0)))
 
