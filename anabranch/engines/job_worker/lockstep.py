@@ -257,7 +257,7 @@ class LockstepWorker(JobWorker):
         self._pace.begin_part(task)
         part = self._replica.part_of(task)
         is_idle = not part and self.needs_a_batch
-        self.pieces = self._pieces.load(self._position, range(self._replica.grain) if is_idle else part)
+        self.pieces = self._pieces.load(self._position, range(self._replica.grain) if is_idle else part, task.parts)
         if reason := self._reason_to_keep_whole(task):
             self._keep_whole(reason)
             return False
