@@ -56,7 +56,12 @@ class Advice:
         """Say that the worker has joined, and whether the workers can split a batch."""
         limits = self._limits
         workers = limits.batch // limits.least
-        if lockstep is not None:
+        if lockstep is not None and lockstep.accumulation == 1:
+            show(
+                f"joined the run as {name}, with batches of {limits.batch:,} and a loss that is a {loss}. Up to "
+                f"{limits.batch // limits.even_part:,} workers can split a batch"
+            )
+        elif lockstep is not None:
             show(f"joined the run as {name}. The workers divide the {lockstep.accumulation:,} batches of each step")
         elif workers > 1:
             show(

@@ -7,7 +7,7 @@ on, and its *share* is 1/3. If the run asks for 1.5 passes, b's share is 1/2, an
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 
@@ -78,15 +78,17 @@ class LockstepDealer:
     """Decides for each batch whether this worker trains it, while the job `is_active` in lockstep.
 
     A loader may draw a batch several steps before it is trained. All replicas then decide by the deal of the same
-    earlier step, so that each batch still has exactly one of them.
+    earlier step, so that each example still has exactly one of them.
 
     Attributes:
         part: This worker's items of the last step that was dealt, or None if it only passes through that.
+        allows_slices: Whether the replicas had agreed before that deal to slice the next batch.
     """
 
     def __init__(self, batch: int, accumulation: int) -> None:
         self.is_active = False
         self.part: range | None = None
+        self.allows_slices = False
         self._batch = batch
         self._accumulation = accumulation
 
@@ -95,14 +97,44 @@ class LockstepDealer:
         """Whether some of the batches belong to other workers."""
         return self.is_active and len(self.part or ()) < self._batch * self._accumulation
 
+    @property
+    def divides_batches(self) -> bool:
+        """Whether each step has a single batch, of which the replicas train slices."""
+        return self.is_active and self._accumulation == 1
+
+    @property
+    def share(self) -> float:
+        """The share of the script's batches that this worker computes."""
+        return max(1, len(self.part or ()) // self._batch) / self._accumulation
+
+    def deal_slice(self, batch: TrackedBatch, indices: Any, steps: int, *, can_be_sliced: bool) -> Any:
+        """Return the indices to load. A batch that stays whole counts only on the replica with the first part.
+
+        The others with a part train it too, because the checks of the slices compare them with whole batches.
+        """
+        if steps < UNDIVIDED_STEPS:
+            return indices
+        part = self.part or range(0)
+        batch.items = self._batch if 0 in part else 0
+        if part:
+            batch.take()
+        if part and self.allows_slices and can_be_sliced:
+            batch.items = len(part)
+            batch.size = len(part)
+            return indices[part.start : part.stop]
+        return indices
+
     def deal(self, batch: TrackedBatch, steps: int, place: int | None, *, may_repeat: bool) -> None:
         """The `place` counts the batches since the script made so many `steps`. It is None if that is uncertain."""
         may_repeat &= steps + (place or 0) // self._accumulation >= UNDIVIDED_STEPS
-        batch.is_common = place is None or not may_repeat
-        if place is None or not may_repeat:
+        if self.divides_batches and batch.items is not None:  # `deal_slice` has decided what it adds.
+            is_own = batch.items > 0 or not may_repeat
+        elif place is None or not may_repeat:
             is_own = self.part is not None or not may_repeat
+            batch.items = None
         else:
             is_own = place % self._accumulation * self._batch in (self.part or ())
+            batch.items = self._batch if is_own else 0
         if is_own:
             batch.take()
         else:

@@ -135,13 +135,15 @@ class LoopMember:
             self._exchange_updates()
             self._keep_pace()
             self._pacing.begin_step()
-        self.await_deal()
-
-    def await_deal(self) -> None:
-        """In lockstep, wait for the deal of the current step, unless that has come. The weights may change."""
-        if self._lockstep.is_active and not self.must_restart and self._lockstep.await_deal():
-            self._follow_host()
+        if self.await_deal():
             self._pacing.begin_step()
+
+    def await_deal(self) -> bool:
+        """In lockstep, wait for the deal of the current step, and return whether it has. The weights may change."""
+        has_waited = self._lockstep.is_active and not self.must_restart and self._lockstep.await_deal()
+        if has_waited:
+            self._follow_host()
+        return has_waited
 
     def after_backward(self, batch: TrackedBatch) -> None:
         self._pacing.timing.end_pass(is_own=batch.is_own)
@@ -197,7 +199,7 @@ class LoopMember:
         self._position = position
         with self._admitted.controls.holding_weights() if holds_weights else nullcontext():
             if self._lockstep.is_active:
-                self._end_step_in_lockstep(has_trained=has_trained)
+                self._end_step_in_lockstep(batches, has_trained=has_trained)
             elif has_trained:
                 self._count_step([batch for batch in batches if batch.is_own])
             else:
@@ -211,12 +213,13 @@ class LoopMember:
     def begin_step(self) -> None:
         self._pacing.begin_step()
 
-    def _end_step_in_lockstep(self, *, has_trained: bool) -> None:
+    def _end_step_in_lockstep(self, batches: list[TrackedBatch], *, has_trained: bool) -> None:
         self._lockstep.end_step()
         self._link.set_idle(is_idle=False)
         if has_trained:
             self._catch_up.rejoin()
             self._admitted.controls.weight_checks.after_step()
+            self._parts.guards.schedule_check.observe(batches, self._parts.optimizers.rates())
         else:
             self._admitted.controls.weight_checks.after_adoption()
 
@@ -268,11 +271,12 @@ class LoopMember:
         self._parts.guards.stop_if_harmed()
 
     def _obstacle_to_lockstep(self) -> str:
-        if self._evidence.obstacle is not None:
+        has_slices = self._lockstep.dealer.divides_batches
+        if self._evidence.obstacle is not None and not (has_slices and self._evidence.allows_slices):
             return self._evidence.obstacle.value
         if self._parts.optimizers.edits.has_own_factor:
             return "changes its gradients itself, perhaps by a count of its tokens"
-        return self._parts.turns.lockstep_obstacle
+        return self._parts.turns.lockstep_obstacle or (self._parts.slices.lockstep_obstacle if has_slices else "")
 
     def _keep_pace(self) -> None:
         """Report the position, wait for slower workers, and act on the job's status. The weights may change."""

@@ -89,7 +89,7 @@ class LoopParts:
         self.gradient_hooks = GradientHooks(self.evidence, optimized)
         self.accounts = StepAccounts(optimized, self.evidence)
         self.passes = BackwardPasses(optimizers, self.optimizers, self.examination, loop.loss)
-        self.lockstep = LoopLockstep(admitted, loop.batches, self.optimizers, self.passes, self.stack)
+        self.lockstep = LoopLockstep(admitted, loop.batches, self.optimizers, self.passes, loop.loss, self.stack)
 
     def _prepare_turns(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
         trained = set(map(id, loop.trained.parts))
@@ -116,6 +116,7 @@ class LoopParts:
         self.guards = Guards(admitted.facts, loop.batches, loss)
         check = SliceCheck(admitted.facts, loop.trained.model, loss, is_known_tool=loop.is_known_tool)
         self.slices = SliceChoice(admitted.limits, check, loop.batches, self.examination)
+        self.lockstep.votes_for_slices = self.slices.votes_for_slices
         self.watches_saves = bool(loss) and not loop.is_known_tool  # These tools choose by their validations.
         if loop.trained.has_plateau_scheduler and not loop.is_known_tool:
             check.refuse(SliceObstacle.PLATEAU_SCHEDULER)

@@ -101,7 +101,7 @@ class TrackedBatch:
         share: The share of all batches that this worker was training when this one was dealt.
         indices: Those of its examples, from their draw until the script gets them.
         step: The number of the step with which it was dealt, if the workers take whole steps in turn.
-        is_common: In lockstep, whether all replicas train it, so that it counts only on the first.
+        items: In lockstep, those that it adds to the step. With None, all replicas train it, and the first counts.
     """
 
     whole: int
@@ -111,7 +111,7 @@ class TrackedBatch:
     share: float = 1.0
     indices: Any = field(default=None, compare=False)
     step: int | None = None
-    is_common: bool = True
+    items: int | None = None
 
     @property
     def is_own(self) -> bool:

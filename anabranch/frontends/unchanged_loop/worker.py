@@ -71,6 +71,10 @@ class LoopWorker:
             return indices
         source.try_dataset()
         status = self._link.status
+        if self._lockstep.dealer.divides_batches:
+            can_be_sliced = self.parts.slices.fits_a_deal(source, batch)
+            indices = self._lockstep.dealer.deal_slice(batch, indices, self.member.steps, can_be_sliced=can_be_sliced)
+            return indices if batch.is_own else self._turns.choose(source, indices, batch)
         if not status.part or status.turns is not None or source.is_stateful or self._lockstep.is_active:
             return self._turns.choose(source, indices, batch)
         return self.parts.slices.choose(source, indices, batch, status)
@@ -148,7 +152,9 @@ class LoopWorker:
             self.mode.note_first_backward()
         if batch.is_own:
             self.parts.slices.check.before_backward(batch, backward, is_first=is_first)
-        factor = self.parts.passes.begin(backward, batch, is_first=is_first, begins_step=begins_step)
+        factor = self.parts.passes.begin(
+            backward, batch, is_first=is_first, begins_step=begins_step, is_lockstep=self._lockstep.is_active
+        )
         if batch.is_own and self._link.status.turns is not None and self._turns.divides_steps:
             self.parts.accounts.before_backward(is_first=is_first)
         if self._lockstep.is_active:

@@ -64,6 +64,8 @@ def _computation_s(situation: Situation, exchange: ExchangeProfile, parts: dict[
     def seconds(worker: WorkerProfile, part: int) -> float:
         if not recipe.is_unchanged_loop:  # Even without a part, it may have to run a batch for the script's hooks.
             return worker.seconds(max(part, exchange.grain), recipe.batch)
+        if part and exchange.grain < recipe.batch:
+            return worker.seconds(part, recipe.batch)
         repeat_s = worker.batch_s if worker.repeat_s is None else worker.repeat_s
         return (part * worker.batch_s + (recipe.step_items - part) * repeat_s) / recipe.batch
 
@@ -79,7 +81,9 @@ def forecast(situation: Situation, exchange: ExchangeProfile, group: Collection[
     overhead_s = exchange.overhead_s * (1 + len(parts)) / (1 + exchange.overhead_workers)
     nearest_s = min(situation.workers[number].link_s for number in parts)
     snapshot_s = exchange.snapshot_s or nearest_s * deals.SNAPSHOT_BYTES * exchange.elements / _int4_bytes(exchange)
-    mode: DivisionMode = "turns" if job.recipe.is_unchanged_loop else "parts"
+    mode: DivisionMode = "parts"
+    if job.recipe.is_unchanged_loop:
+        mode = "slices" if exchange.grain < job.recipe.batch else "turns"
     training = CandidatePlan(mode, {number: part for number, part in parts.items() if part})
     seconds = {
         "training": ideal_s,

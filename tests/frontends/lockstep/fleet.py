@@ -31,6 +31,7 @@ class Result:
     examples: int  # that it has trained
     scale: float | None
     log: list
+    statistics: list = field(default_factory=list)  # of its BatchNorm
     early: list = field(default_factory=list)  # the steps in which it has sent during its backward pass
 
     def logged(self, name):
@@ -43,11 +44,12 @@ class Result:
 class Fleet:
     """A host and its workers, which end when `stack` closes. All run the script with the same `options`."""
 
-    def __init__(self, folder, stack, script="script", settings=(), **options):
+    def __init__(self, folder, stack, script="script", settings=(), loss="", **options):
         self.folder = folder
         self._stack = stack
         self._script = script
         self._settings = settings
+        self._loss = loss
         self._options = options
         self.processes = {}
         self.start("alone", is_alone=True)
@@ -67,7 +69,9 @@ class Fleet:
         environment = dict(os.environ)
         if not is_alone:
             words.insert(0, "tests.frontends.comparison.launched")
-            launch = LaunchOptions(str(self.folder / f"{name}.started"), integration=ATTACH, name=name)
+            launch = LaunchOptions(
+                str(self.folder / f"{name}.started"), integration=ATTACH, name=name, loss=self._loss
+            )
             environment = launch.environment(self.host.url + link)
         environment["MACHINE"] = json.dumps({"name": name, "marks": str(self.folder), **machine})
         home = self.folder / (home or name)

@@ -1,8 +1,9 @@
-"""An unchanged loop that accumulates and draws nothing at random, so that every way of running it gives one result.
+"""An unchanged loop that draws nothing at random, so that every way of running it gives one result.
 
 Its argument is JSON with the fields of `Options`. `MACHINE` in the environment has those of `Machine`.
 """
 
+import itertools
 import json
 import multiprocessing
 import sys
@@ -20,7 +21,10 @@ from tests.frontends.lockstep.machine import Machine, record, recorded
 @dataclass
 class Options:
     loop: str = "epochs"  # or the name of another function in `LOOPS`
+    batch: int = 4
     accumulation: int = 6
+    reduction: str = "mean"
+    normalizes: bool = False  # with BatchNorm
     examples: int = 461  # An epoch has 20 steps. The last has two batches, of which one is short.
     epochs: int = 5
     loaders: int = 0  # processes
@@ -50,8 +54,9 @@ class Training:
         torch.manual_seed(0)
         inputs = torch.randn(options.examples, 8)
         self.data = TensorDataset(inputs, inputs[:, :2].sin() + inputs[:, 2:4], torch.arange(options.examples))
-        self.loader = DataLoader(self.data, 4, num_workers=options.loaders)
-        self.model = Model(nn.Linear(8, 24), nn.Tanh(), nn.Linear(24, 2))
+        self.loader = DataLoader(self.data, options.batch, num_workers=options.loaders)
+        self.norm = nn.BatchNorm1d(24) if options.normalizes else nn.Identity()
+        self.model = Model(nn.Linear(8, 24, bias=not options.normalizes), self.norm, nn.Tanh(), nn.Linear(24, 2))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), 1e-2, weight_decay=0.1)
         self.warm_up = torch.optim.lr_scheduler.LinearLR(self.optimizer, 0.1, total_iters=50)
         self.scaler = torch.amp.GradScaler("cpu", growth_interval=7, enabled=bool(options.overflows_at))
@@ -63,7 +68,7 @@ class Training:
 
     def loss(self, batch):
         inputs, targets, numbers = batch
-        return nn.functional.mse_loss(self.model(inputs, numbers), targets)
+        return nn.functional.mse_loss(self.model(inputs, numbers), targets, reduction=options.reduction)
 
     def step(self, clip=nn.utils.clip_grad_norm_):
         before = self.weights()
@@ -77,12 +82,15 @@ class Training:
         if self.steps == 1:
             machine.mark(f"{machine.name}-began")
         if not torch.equal(before, self.weights()):
+            if not recorded("made"):
+                remembered = next(iter(self.optimizer.state.values()))["step"].item()
+                record("log", {"step": self.steps, "remembered": remembered, "scale": self.scaler.get_scale()})
             record("made", self.steps)
             machine.follow_cues(self.steps)
 
     def end_epoch(self):
         if options.rebuilds:
-            self.loader = DataLoader(TensorDataset(*self.data.tensors), 4, num_workers=options.loaders)
+            self.loader = DataLoader(TensorDataset(*self.data.tensors), options.batch, num_workers=options.loaders)
         if not options.evaluates:
             return
         self.model.eval()
@@ -161,7 +169,43 @@ def with_accelerate(training):
         training.end_epoch()
 
 
+def without_a_loader(training):
+    """Takes its batches from the tensors, as nanoGPT does."""
+    batches = iter(torch.arange(options.examples).repeat(options.epochs).split(options.batch))
+    for _ in range(options.epochs):
+        for _ in range(options.examples // options.batch // options.accumulation):
+            for _ in range(options.accumulation):
+                (training.loss(training.data[next(batches)]) / options.accumulation).backward()
+            training.step()
+        training.end_epoch()
+
+
+def reading_a_step_ahead(training):
+    """Loads all batches of a step first, to divide each loss by a count of the whole step."""
+    for _ in range(options.epochs):
+        for batches in itertools.batched(training.loader, options.accumulation, strict=False):
+            counts = [(batch[2] % 7 + 1).sum() for batch in batches]
+            for batch, count in zip(batches, counts, strict=True):
+                (training.loss(batch) * count / sum(counts)).backward()
+            training.step()
+        training.end_epoch()
+
+
+def with_logs(training):
+    """Makes a step with each batch, and logs its loss."""
+    for _ in range(options.epochs):
+        for batch in training.loader:
+            loss = training.loss(batch)
+            training.scaler.scale(loss).backward()
+            training.step()
+            record("log", {"step": training.steps, "training loss": loss.item()})
+        training.end_epoch()
+
+
 LOOPS = {
+    "no loader": without_a_loader,
+    "step ahead": reading_a_step_ahead,
+    "logs": with_logs,
     "epochs": by_epochs,
     "carrying over": carrying_over,
     "across epochs": across_epochs,
@@ -184,6 +228,7 @@ def main():
         "examples": sum(recorded("examples")),
         "scale": training.scaler.get_scale(),
         "log": recorded("log"),
+        "statistics": [value for one in training.norm.buffers() if one.ndim for value in one.tolist()],
     }
     Path("result.json").write_text(json.dumps(result))
 

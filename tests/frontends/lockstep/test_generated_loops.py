@@ -26,7 +26,7 @@ EXACT = [
 
 def may_get_lockstep(seed):
     features, _ = draw_job(seed)
-    return features.accumulation > 1 and features.sources in ("one", "by epoch", "cycled", "two in one loss")
+    return features.accumulation > 1
 
 
 def seeds():

@@ -8,11 +8,13 @@ import pytest
 
 from anabranch.frontends.unchanged_loop.patches.kernels import bind_functions_late
 from tests.support.training import unchanged_loops
-from tests.support.up import up
+from tests.support.up import LOCAL_STEPS, up
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked
 
 LIMIT_S = 150
+
+with_local_steps = pytest.mark.parametrize("machines", [LOCAL_STEPS], indirect=True, ids=["local steps"])
 
 bind_functions_late()  # A launch does this before the script's imports.
 

@@ -1,4 +1,4 @@
-"""Workers of an unchanged loop die, hang, come late or decide otherwise."""
+"""Workers of an unchanged loop die, hang, come late or decide otherwise. `frontends/lockstep/` has that in lockstep."""
 
 import asyncio
 import os
@@ -8,9 +8,10 @@ import pytest
 
 from anabranch.launch.ssh.host.host_process import command_at
 from anabranch.queue.client.url import RunUrl
+from tests.frontends.unchanged_loop.conftest import with_local_steps
 from tests.support.training.unchanged_loops import BATCH
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), with_local_steps]
 
 
 def has_taken_over(machines, name):

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.orchestrator.replay.archive import replay_merges
+from tests.frontends.unchanged_loop.conftest import with_local_steps
 from tests.support.training.unchanged_loops import BATCH
 from tests.support.wait import wait_until_sync
 
@@ -38,6 +39,7 @@ def test_workers_split_each_batch_and_evaluate_and_save_one_model(machines, tmp_
     assert b"anabranch" not in (tmp_path / "a.whole.pt").read_bytes()
 
 
+@with_local_steps
 def test_sums_over_unequal_slices_of_a_rebuilt_loader_are_scaled_to_the_whole_batch(machines):
     machines.together("summed", "sum", b={"slowness": 3})
     machines.all_succeed()

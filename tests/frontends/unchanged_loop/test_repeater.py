@@ -226,7 +226,7 @@ def test_an_accumulated_step_measures_its_norms_once_although_its_last_batch_is_
             model.zero_grad()
             for index, is_own in enumerate(turns):
                 batch = mock.Mock(is_own=is_own)
-                passes.begin(mock.Mock(), batch, is_first=True, begins_step=not index)
+                passes.begin(mock.Mock(), batch, is_first=True, begins_step=not index, is_lockstep=False)
                 if is_own:
                     model(INPUTS).sum().backward()
                 passes.end(mock.Mock(), batch, may_be_repeated=True, has_stepped=False)

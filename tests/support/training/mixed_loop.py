@@ -154,7 +154,7 @@ class Training:
                 FailingSGD.is_short_of_memory = (epoch, count) == (1, 10)
                 self.step()
             # In lockstep, a worker gets no batch after its first step without the others.
-            if count == (self.accumulation if self.accumulation > 1 else 4) and (self.fold, epoch) == (0, 0):
+            if count == self.accumulation and (self.fold, epoch) == (0, 0):
                 machine.reach("has joined")
         return total / EXAMPLES
 

@@ -19,10 +19,11 @@ from types import SimpleNamespace
 
 import torch
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from anabranch.engines import step_clock
-from anabranch.frontends.unchanged_loop import link
+from anabranch.frontends.unchanged_loop import hooks, link
 
 BATCH = 32
 EXAMPLE_S = 0.0006
@@ -46,8 +47,12 @@ class Machine:
         while not all((self.folder / file).exists() for file in files):
             time.sleep(0.01)
 
+    def note_join(self, *_):
+        """This follows each step. After its first, a worker in lockstep gets no batch without the others."""
+        if any(loop._worker is not None for loop in hooks._loops):  # Otherwise Anabranch only tries an optimizer.
+            (self.folder / f"{self.name}.joined").touch()
+
     def meet(self):
-        """A loop in lockstep calls this after its first step, since it gets no further batch without the others."""
         (self.folder / f"{self.name}.joined").touch()
         self.wait_for(*(f"{other}.joined" for other in self.quirks.get("meets", "")))
 
@@ -640,6 +645,7 @@ def main():
     step_clock.time = SimpleNamespace(monotonic=lambda: machine.trained_s)
     if machine.quirks.get("has_slow_link"):
         link.SLOW_PAUSE_S = 0.0
+    register_optimizer_step_post_hook(machine.note_join)
     torch.manual_seed(0)
     try:
         globals()[sys.argv[1]]()

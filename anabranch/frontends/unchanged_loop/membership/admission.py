@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.data import DataLoader
 
 from anabranch.engines.departure import UNFINISHED
@@ -47,6 +46,7 @@ class Admitted(NamedTuple):
     seed: int  # the same on all workers
     choice: JobChoice
     examples: int  # of its dataset
+    grain: int = 1  # of its parts in lockstep
     lockstep: JobRecipe | None = None  # the job's recipe, if that begins in lockstep
     local_because: str = ""  # why this worker needs local steps nevertheless
 
@@ -84,7 +84,7 @@ def admit(
     with writing_weights([*trained.model.parameters(), *trained.model.buffers()]):
         session = join_job(None, trained.model, trained.optimizers, script, **options)
         try:
-            return _enter(session, trained, script, source, pace, pace.accumulation if follows_loader else 1)
+            return _enter(session, trained, script, source, pace, follows_loader=follows_loader)
         except BaseException as error:
             session.__exit__(type(error), error, None)
             raise
@@ -132,16 +132,14 @@ def _frozen_for_now(trained: Trained) -> list[Any]:
     return frozen
 
 
-def _obstacles(controls: Controls, trained: Trained, accumulation: int) -> dict[str, bool]:
+def _obstacles(controls: Controls, trained: Trained, *, can_divide_steps: bool) -> dict[str, bool]:
     """List the reasons against lockstep that show in the first step. Each completes "the script …"."""
     assert controls.store is not None
     options = launched()
     synchronized = set(map(id, controls.store.parameters))
     optimized = (one for optimizer in trained.optimizers for one in parameters_of(optimizer))
-    layers = (module for module in trained.model.modules() if isinstance(module, _NormBase))
     return {
-        "is an unchanged loop whose steps do not accumulate several batches of a loader": accumulation == 1,
-        "is an unchanged loop with BatchNorm": any(layer.track_running_stats for layer in layers),
+        "has a single batch in each step, which must stay whole": not can_divide_steps,
         "trains a tensor outside its model": any(p.requires_grad and id(p) not in synchronized for p in optimized),
         "must compute all of its batches": options is not None and bool(options.obstacle),
     }
@@ -153,7 +151,8 @@ def _enter(
     script: Script,
     source: LoaderPass | None,
     pace: ScriptPace,
-    accumulation: int,
+    *,
+    follows_loader: bool,
 ) -> Admitted:
     batch = script.loader.batch_size
     controls = session._on_rank_0(lambda controls: controls)
@@ -171,8 +170,11 @@ def _enter(
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
     is_averaged = settings.measures_rates and all(responses)
     summary = summarize(responses) if settings.measures_rates else ""
-    method = choose_method(controls, _obstacles(controls, trained, accumulation))
-    brief_run.note(grain=batch)
+    grain = limits.even_part if follows_loader and pace.accumulation == 1 else batch
+    method = choose_method(
+        controls, _obstacles(controls, trained, can_divide_steps=grain < batch * pace.accumulation)
+    )
+    brief_run.note(grain=grain)
     own = JobRecipe(
         steps=0,
         batch=batch,
@@ -181,7 +183,7 @@ def _enter(
         sliced=True,
         response=summary,
         plain=settings.measures_rates,
-        accumulation=accumulation,
+        accumulation=pace.accumulation,
         **method._asdict(),
     )
     link = RunLink(controls)
@@ -204,6 +206,7 @@ def _enter(
         status.recipe.seed,
         choice,
         examples,
+        grain,
         lockstep,
         _reason_against(method, own, status.recipe),
     )

@@ -1,8 +1,9 @@
-"""Lets an unchanged loop that accumulates make the script's own steps, together with the other workers.
+"""Lets an unchanged loop make the script's own steps, together with the other workers.
 
 Suppose that a step has six batches, and the deal gives this worker the third and the fourth. It trains those, repeats
 the others with the weight 0, and gets the sum of all gradients after the sixth backward pass. The script then clips
-and steps as it does alone. A script that does not fit changes the job to local steps.
+and steps as it does alone. If a step has a single batch, the deal gives each worker a slice of that instead. A script
+that does not fit changes the job to local steps.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ from anabranch.workers.member.versions.adoption import Float32
 
 FIRST_LINEAGE = 1 << 40  # With a worker's incarnation, this names its state after the first step. No deal has it.
 WATCHED_STEPS = 3  # after which a model's buffers are taken to be constant. The host compares them later on.
+# The replicas vote with this metric. The sum has it only if all parts do, so every replica reads the same result.
+ALLOWS_SLICES = "allows slices"
 
 
 class LoopLockstep:
@@ -48,11 +51,19 @@ class LoopLockstep:
         exchanged_s: The time for which the current step has waited for its sum.
         is_serving: Whether the replica is at work. Its saves and loads are not the script's, and begin no pause.
         before_loading: Is called before the model may get a snapshot's weights.
+        votes_for_slices: Says whether this worker allows slices after the step with that number.
     """
 
     def __init__(
-        self, admitted: Admitted, batches: BatchTracker, steps: ScaledSteps, passes: BackwardPasses, stack: ExitStack
+        self,
+        admitted: Admitted,
+        batches: BatchTracker,
+        steps: ScaledSteps,
+        passes: BackwardPasses,
+        loss: str,
+        stack: ExitStack,
     ) -> None:
+        """`loss` is "mean" or "sum" if the batches may be sliced."""
         recipe = admitted.lockstep
         self.dealer = LockstepDealer(recipe.batch, recipe.accumulation) if recipe else LockstepDealer(1, 1)
         self.dealer.is_active = recipe is not None
@@ -60,6 +71,7 @@ class LoopLockstep:
         self.makes_step = False
         self.is_serving = False
         self.before_loading: Callable[[], None] = lambda: None
+        self.votes_for_slices: Callable[[int], bool] = lambda _: False
         if recipe is None:
             return
         controls = admitted.controls
@@ -67,6 +79,7 @@ class LoopLockstep:
         assert controls.layout is not None
         self.optimizer_step: OptimizerStep = steps.optimizer_step
         self._recipe = recipe
+        self._is_loss_a_sum = loss == "sum"
         self._controls = controls
         self._link = admitted.link
         self._store = controls.store
@@ -76,7 +89,7 @@ class LoopLockstep:
         self._stand_ins = passes.stand_ins
         self._place = ""  # where the script is, if it publishes or loads a snapshot now
         holders = [LoopOptimizer(one, lambda: self._place, ()) for one in self.optimizer_step.optimizers]
-        self._replica = Replica(controls, None, [*holders, HiddenScalers(stack)], recipe.batch, 0)
+        self._replica = Replica(controls, None, [*holders, HiddenScalers(stack)], admitted.grain, 0)
         self._replica.can_repeat = False
         self._replica.obstacle = admitted.local_because
         self._gradients = SummedGradients(self, stack, self._may_end_early)
@@ -85,6 +98,7 @@ class LoopLockstep:
         self._task: Deal | StepSum | None = None
         self._is_dealt = True  # The script is in a step whose deal this worker has awaited.
         self._batches: list[TrackedBatch] = []  # that have had a backward pass in this step
+        self._items: list[int] = []  # that each of those adds to the step
         self._weights: list[float] = []  # one for each of those, and for each that should follow
         self._is_summed = False
         self._has_common_pass = False  # since the last step
@@ -141,6 +155,7 @@ class LoopLockstep:
         self._place = "within a step"
         self.dealer.part = replica.part_of(task) if isinstance(task, Deal) else None
         if isinstance(task, Deal):
+            self.dealer.allows_slices = task.previous is not None and ALLOWS_SLICES in task.previous.metrics
             self._pace.begin_part(task)
         elif task is None and replica.has_local_steps:
             self._begin_local_steps(had_state=had_state)
@@ -181,16 +196,25 @@ class LoopLockstep:
             return 0.0 if self._step else 1.0
         if not self._batches:
             self._weights = [0.0] * self._recipe.accumulation
-            self._gradients.begin(self._weights, lambda: None, shows_loss=False)
+            self._gradients.begin(self._weights, lambda: None, shows_loss=self.dealer.divides_batches)
             self._edits.begin_step()  # The script may divide by a count that would include its repetitions.
         if is_first or not self._batches:
-            counts = batch.is_own and (self.has_first_part or not batch.is_common)
-            self._weights[len(self._batches) : len(self._batches) + 1] = [float(counts)]
+            items = self._items_of(batch)
+            weight = float(items > 0) if self._is_loss_a_sum else items / self._recipe.batch
+            self._weights[len(self._batches) : len(self._batches) + 1] = [weight]
             self._batches.append(batch)
+            self._items.append(items)
             if self._spans_epochs:  # The sum then waits until the script clips or steps.
                 self._weights[len(self._batches) :] = [0.0]
             self._gradients.begin_batch()
         return self._gradients.before_backward(backward)
+
+    def _items_of(self, batch: TrackedBatch) -> int:
+        """A slice belongs to the data that the script has got, even if its turn was decided apart from that."""
+        items = ((self.dealer.divides_batches and self._tracker.batch) or batch).items
+        if items is None:
+            items = self._recipe.batch if self.has_first_part else 0
+        return items if batch.is_own else 0
 
     def weigh_common_pass(self) -> float:
         """Return the factor on a pass that seems to evaluate. Within a step, the sum needs its gradient only once."""
@@ -227,7 +251,7 @@ class LoopLockstep:
     def _take_first_gradient(self) -> None:
         """Give all replicas the first one's gradient, since each has rounded its own. The shown loss stays."""
         weight = float(self.has_first_part)
-        self._exchange(weight * (self._controls.client.vitals.loss or 0.0), int(weight), 0, 1)
+        self._exchange(weight * (self._controls.client.vitals.loss or 0.0), int(weight) * self._recipe.batch, 0, 1)
 
     def after_optimizer(self) -> None:
         if self._batches:
@@ -235,18 +259,19 @@ class LoopLockstep:
 
     def sum_gradients(self, loss: float, metrics: Mapping[str, float], prepare: None) -> StepSum | None:
         """Replace this worker's gradients by those of the whole step. Without a sum, its own stand for that."""
-        own = [batch for batch, weight in zip(self._batches, self._weights, strict=False) if weight]
-        return self._exchange(loss, len(own), sum(batch.size for batch in own), len(self._batches))
+        examples = sum(batch.size for batch, items in zip(self._batches, self._items, strict=True) if items)
+        return self._exchange(loss, sum(self._items), examples, len(self._batches))
 
     @unobserved()
-    def _exchange(self, loss: float, own_batches: int, examples: int, step_batches: int) -> StepSum | None:
+    def _exchange(self, loss: float, items: int, examples: int, step_batches: int) -> StepSum | None:
         replica = self._replica
-        items = own_batches * self._recipe.batch
         self._stand_ins.remove()
         self._pace.end_part(examples)
         began = time.monotonic()
         had_state = self.has_state
-        trained = TrainedPart(items, float(loss), examples, exchange_s=self._pace.exchange_s)
+        may_slice = self.dealer.divides_batches and len(replica.deal.replicas) > 1
+        votes = {ALLOWS_SLICES: 1.0} if may_slice and self.votes_for_slices(self._step) else {}
+        trained = TrainedPart(items, float(loss), examples, votes, self._pace.exchange_s)
         with self._serving():
             total = replica.await_sum(self._task, trained, self._step)
         self.exchanged_s = time.monotonic() - began
@@ -258,20 +283,22 @@ class LoopLockstep:
             self._pace.end_exchange()
             items = total.items
         self.makes_step = bool(items) and (total is not None or self._link.is_host_lost)
-        self._make_up_for_lost_batches(items, step_batches, total)
+        total = self._make_up_for_lost_batches(items, step_batches, total)
         self._edits.mark()
         return total
 
-    def _make_up_for_lost_batches(self, items: int, step_batches: int, total: StepSum | None) -> None:
+    def _make_up_for_lost_batches(self, items: int, step_batches: int, total: StepSum | None) -> StepSum | None:
         """Scale a gradient of so many `items` to the step's. Fewer are in it only after a failure or a change."""
         replica = self._replica
         if not items:
             replica.gradients.fill_with_zeros()
-            return
+            return total
         factor = step_batches * self._recipe.batch / items
         replica.gradients.scale(factor)
         if total is not None:
-            replica.show_step(factor * total.loss, self.optimizer_step.rates())
+            total = total.model_copy(update={"loss": factor * total.loss})
+            replica.show_step(total.loss, self.optimizer_step.rates())
+        return total
 
     def complete_step(self) -> None:
         """`end_step` does that, since `SummedGradients` does not see an unchanged loop's step end."""
@@ -291,6 +318,7 @@ class LoopLockstep:
             self.demand_local_steps("has a model that changes its buffers as it trains")
         self._task = None
         self._batches = []
+        self._items = []
         self._is_dealt = False
         self._is_summed = False
         self._has_common_pass = False
@@ -298,9 +326,9 @@ class LoopLockstep:
         self.makes_step = False
         self.exchanged_s = 0.0
 
-    def _checksum_of_buffers(self) -> tuple[float, float]:
-        sample = sample_of(self._store.parameters, self._store.buffers)
-        return sample.statistics, sample.buffers
+    def _checksum_of_buffers(self) -> float:
+        """Leave out the running statistics, which the replicas average."""
+        return sample_of(self._store.parameters, self._store.buffers).buffers
 
     # --- pauses and the end -------------------------------------------------------------------------------
 

@@ -47,6 +47,7 @@ class Pacing:
         self._steps = steps
         self.timing = StepTiming(self.speed, accelerators)
         self._step_length = 1  # by which the last step has advanced the position
+        self._size = limits.batch  # of the batches or slices that it has trained last
         self._trained_at = time.monotonic()
         self._retry_s = RETRY_S
 
@@ -58,7 +59,8 @@ class Pacing:
     @property
     def _is_slicing(self) -> bool:
         status = self._link.status
-        return bool(status.others) and status.turns is None and not self._link.is_lockstep
+        divides_steps = self._link.is_lockstep and self._steps.strides.accumulation > 1
+        return bool(status.others) and status.turns is None and not divides_steps
 
     def discard_step_time(self) -> None:
         self.timing.discard()
@@ -74,7 +76,10 @@ class Pacing:
         examples = sum(batch.size for batch in trained) / max(1, sum(batch.whole for batch in trained))
         if self._is_slicing and any(batch.size == batch.whole != self._limits.batch for batch in trained):
             self.timing.discard()  # An epoch's short last batch would distort the comparison of sizes.
-        self.timing.end(max(1, round(examples * self._limits.batch)), len(trained), len(batches), waited_s)
+        size = max(1, round(examples * self._limits.batch))
+        if trained:
+            self._size = size
+        self.timing.end(size, len(trained), len(batches), waited_s)
 
     def _retry_if_idle(self, *, is_idle: bool) -> None:
         """Forget the speed of a worker that has long been idle. Without a batch, it could never show a better one."""
@@ -90,7 +95,7 @@ class Pacing:
         """Tell the host this worker's position and speed, and in which ways it can share the batches."""
         limits = self._limits
         speed = self.speed
-        part = self._link.status.part or limits.least
+        part = self._size if self._link.is_lockstep else self._link.status.part or limits.least
         pace = ScriptPace(
             position=position,
             missed=self._catch_up.missed_batches,

@@ -43,13 +43,36 @@ class SliceChoice:
         batch.size = len(own)
         return own
 
-    def _may_slice(self, source: LoaderPass, batch: TrackedBatch) -> bool:
+    @property
+    def _has_evidence(self) -> bool:
         drops_batches = self._examination.is_complete and not self._evidence.stores_batches
-        if not (source.has_indices and self._batches.may_slice and self.is_allowed and drops_batches):
-            return False
+        return self._batches.may_slice and self.is_allowed and drops_batches
+
+    def _may_slice(self, source: LoaderPass, batch: TrackedBatch) -> bool:
         # An epoch's short last batch stays whole, because each of its slices would be another shape.
         is_short = source.batch_size not in (None, batch.whole)
-        return not is_short and (self._limits.splits_own_batches or not source.has_own_batches)
+        return self._has_evidence and not is_short and self._can_slice(source)
+
+    def _can_slice(self, source: LoaderPass) -> bool:
+        return source.has_indices and (self._limits.splits_own_batches or not source.has_own_batches)
+
+    def fits_a_deal(self, source: LoaderPass, batch: TrackedBatch) -> bool:
+        """In lockstep, whether the parts of a deal can divide this batch. All replicas give the same answer."""
+        return batch.whole == self._limits.batch and self._can_slice(source) and not source.is_stateful
+
+    def votes_for_slices(self, step: int) -> bool:
+        """In lockstep, whether this replica allows slices of the batch that is drawn after this step."""
+        return self._has_evidence and not self.check.wants_whole_step(step)
+
+    @property
+    def lockstep_obstacle(self) -> str:
+        """Why a job without accumulation can no longer divide its steps. It completes "the script …"."""
+        source = self._batches.source
+        if not self.is_allowed:
+            return "has a single batch in each step, which must stay whole"
+        if source is not None and not (self._can_slice(source) and source.batch_size in (None, self._limits.batch)):
+            return "has changed to batches of another size or kind"
+        return ""
 
     def exchange(self, whole_step_reason: str) -> None:
         """Forbid slices if the script has shown an obstacle, and share the verdict with the other workers."""

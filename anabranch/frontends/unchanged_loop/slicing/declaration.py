@@ -52,12 +52,12 @@ class LossCheck:
         self._recent: deque[tuple[TrackedBatch, torch.Tensor]] = deque(maxlen=3)
         self._deviations: list[float] = []
 
-    def wants_whole_batch(self) -> bool:
-        """Count a batch, and return whether it must stay whole for the comparison."""
+    def wants_whole_batch(self, number: int | None = None) -> bool:
+        """Count a batch, and return whether it must stay whole for the comparison. Those with even numbers must."""
         if self.verdict is not None:
             return False
         self._draws += 1
-        return self._draws % 2 == 0 and self._draws <= MAX_DRAWS
+        return (self._draws if number is None else number) % 2 == 0 and self._draws <= MAX_DRAWS
 
     def observe(self, batch: TrackedBatch, loss: torch.Tensor) -> None:
         """Take in a batch's loss. This waits for the device only after a slice between two whole batches."""

@@ -81,6 +81,11 @@ class SliceCheck:
         has_evidence = self._trained_batches > 0
         return not (self.allows_slices and has_evidence) or self._loss_check.wants_whole_batch()
 
+    def wants_whole_step(self, step: int) -> bool:
+        """Like `wants_whole_batch`, in lockstep. All replicas alternate in the same steps, until one has evidence."""
+        has_evidence = self._trained_batches > 0
+        return not has_evidence or (not self._is_confirmed and self._loss_check.wants_whole_batch(step))
+
     def before_backward(self, batch: TrackedBatch, backward: BackwardPass, *, is_first: bool) -> None:
         """`is_first` holds for the first backward pass of a batch."""
         if not self.allows_slices or backward.loss is None:

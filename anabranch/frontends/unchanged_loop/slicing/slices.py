@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from anabranch.engines.splitting import MIN_BATCH_NORM_EXAMPLES
+from anabranch.engines.splitting import MIN_BATCH_NORM_EXAMPLES, Splitting
 from anabranch.workers.member.steps.shapes import MAX_SHAPES, ShapeDemand
 
 LARGE_BATCH = 128  # Its slices are multiples of eight, which suits tensor cores.
@@ -26,6 +26,11 @@ class SliceLimits(NamedTuple):
     least: int
     grain: int
     splits_own_batches: bool = False  # that a custom batch sampler has composed
+
+    @property
+    def even_part(self) -> int:
+        """The smallest slice that divides the batch. In lockstep, all slices are multiples of it."""
+        return Splitting(self.least, self.batch, self.grain, self.batch).even_part
 
 
 def limits_for(

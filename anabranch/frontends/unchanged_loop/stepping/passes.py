@@ -36,7 +36,9 @@ class BackwardPasses:
         with examination.evidence.guarding("standing in for gradients"):
             self.stand_ins.after_real_pass()  # The script has made one before it joined.
 
-    def begin(self, backward: BackwardPass, batch: TrackedBatch, *, is_first: bool, begins_step: bool) -> float:
+    def begin(
+        self, backward: BackwardPass, batch: TrackedBatch, *, is_first: bool, begins_step: bool, is_lockstep: bool
+    ) -> float:
         """Return the factor on the loss. The pass `is_first` of its batch, and may also begin a step."""
         self._examination.before_backward(backward)
         if begins_step:
@@ -55,6 +57,8 @@ class BackwardPasses:
             self.last_loss = backward.loss.clone()  # A CUDA graph reuses the memory of its outputs.
             if self._is_summed:
                 self.last_loss /= batch.size
+        if is_lockstep:  # The optimizers get the sum of all slices, which needs no correction.
+            batch = TrackedBatch(batch.whole, batch.whole)
         if self._steps.state is StepState.EMPTY:
             self._steps.begin(batch)
         factor = self._steps.strides.gradient_factor(batch.share)

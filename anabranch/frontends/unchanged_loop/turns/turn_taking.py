@@ -75,6 +75,7 @@ class TurnTaking:
         self._accounts = accounts
         self._skipped_turns = skipped_turns
         self._skips_batches = False  # other than its first ones
+        self._has_changed_ways = False  # of telling where a batch begins, after it has repeated one
         self._has_irregular_steps = False  # as when each one ends after enough tokens
         self._is_in_backward = False
         self._begun_batches = 0
@@ -103,9 +104,13 @@ class TurnTaking:
     @property
     def lockstep_obstacle(self) -> str:
         """Why the workers cannot be sure to give each batch to exactly one of them. It completes "the script …"."""
-        if self._skips_batches:
+        if self._skips_batches and self._follows_loader:  # Otherwise the backward passes count the turns.
             return "skips some of its batches"
-        return "" if self._follows_loader else "does not take one batch at a time from a loader, or keeps them"
+        if self._has_changed_ways:
+            return "has changed how it takes its batches"
+        if not (self._follows_loader or self._accumulation):
+            return "neither takes one batch at a time from a loader, nor accumulates independent ones"
+        return ""
 
     @property
     def _may_repeat(self) -> bool:
@@ -124,8 +129,7 @@ class TurnTaking:
     def _deal(self, batch: TrackedBatch, index: int | None) -> bool:
         """Without an `index`, all workers but the spares train the batch. Return whether it is a further one."""
         if self._lockstep.is_active:
-            place = None if index is None or not self._follows_loader else index - self._step_position
-            self._lockstep.deal(batch, self._steps, place, may_repeat=self._may_repeat)
+            self._lockstep.deal(batch, self._steps, self._place_of(index), may_repeat=self._may_repeat)
             return False
         status = self._link.status
         if self._accounts.needs_whole_steps and self._follows_loader:
@@ -147,6 +151,12 @@ class TurnTaking:
         else:
             batch.leave()
         return turn.is_further
+
+    def _place_of(self, index: int | None) -> int | None:
+        """Count the batches between the beginning of the current step and this one, or return None if uncertain."""
+        if index is None or not (self._follows_loader or self._accumulation):
+            return None
+        return index - self._step_position if self._follows_loader else len(self.step_batches)
 
     # --- batches from a loader ----------------------------------------------------------------------------
 
@@ -257,7 +267,7 @@ class TurnTaking:
             self._repeater.repeat(has_own_data=holds_several or not self._follows_loader)
             return
         if batch.is_own:
-            self._statistics.speed_up(batch.share)
+            self._statistics.speed_up(self._lockstep.share if self._lockstep.is_active else batch.share)
         if is_recorded and self._evidence.obstacle is None:
             self._repeater.record(has_own_data=not self._follows_loader)
             return
@@ -342,6 +352,7 @@ class TurnTaking:
         dealt = loaded[-1].state if loaded and self._may_repeat else None
         if dealt is BatchState.OWN:
             batch.take(loaded[-1].share)
+            batch.items = loaded[-1].items
         elif dealt is BatchState.FOREIGN:
             batch.leave()
         else:
@@ -387,7 +398,9 @@ class TurnTaking:
         if self._deals_unforeseeable_steps and self._tracker.position.bit_length() > self._step_position.bit_length():
             self._steps = 0  # Earlier copies may have given each worker another number of steps.
         self._step_position = self._tracker.position
-        self._follows_loader = source is not None and self._tracker.takes_one_at_a_time and self._may_copy(source)
+        follows_loader = source is not None and self._tracker.takes_one_at_a_time and self._may_copy(source)
+        self._has_changed_ways |= follows_loader != self._follows_loader and self._evidence.repetitions > 0
+        self._follows_loader = follows_loader
         if self._accounts.needs_whole_steps:
             self._accumulation = 0
         if not self._follows_loader:
