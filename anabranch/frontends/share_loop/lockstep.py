@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from anabranch.engines import method
 from anabranch.engines.job_worker.lockstep import LockstepWorker
 from anabranch.engines.lockstep.holders import HiddenScalers, LoopOptimizer
 from anabranch.engines.lockstep.pieces import Piece
@@ -27,10 +26,8 @@ UNEQUAL_LABELS = "their examples have unequal numbers of labels"
 
 
 def new_worker(session: Participation, script: Script, stack: ExitStack) -> LockstepWorker:
-    """Join the job, in lockstep if the user has asked for that."""
+    """Join the job, in lockstep if that is possible."""
     obstacle = "" if script.draws is None else "draws its batches with a function"
-    if session._on_rank_0(method.setting_of) != "lockstep":
-        obstacle = "uses anabranch.share"
     worker = LockstepWorker(session, script, stack, [], obstacle=obstacle, can_repeat=False)
     worker.needs_a_batch = True
     return worker

@@ -5,6 +5,7 @@
 | divides each loss by a constant | `scale`: the gradient is multiplied up |
 | divides by what the step really had, such as its tokens | `keep`: the gradient has the right size |
 | sets its rate or clears its gradients at a step's first index | `fill`: micro-batches are repeated |
+| adds a term to its loss only at the first or the last index | `fill` |
 
 Two rehearsals tell these apart: one with a micro-batch, and one with that micro-batch twice. Their gradients are made
 so small that no clipping changes them. Until they have given an answer, `fill` is the safe treatment.
@@ -23,6 +24,8 @@ import torch
 
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.frontends.share_loop.step import LoopStep
+from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
+from anabranch.frontends.unchanged_loop.tracking.graphs import nodes_of
 
 FACT = "fewer micro-batches"
 MAX_UNCLEAR_STEPS = 40  # After so many filled steps without an answer, the steps stay whole.
@@ -35,7 +38,7 @@ _WHOLE_STEP_REASONS = {
     "keep": "the script divides by a count of its whole step, such as its tokens",
     "fill": (
         "the script seems to need all of a step's micro-batches, as when it sets the rate or clears the gradients at "
-        "the first index instead of beside optimizer.step()"
+        "the first index instead of beside optimizer.step(), or adds a term to its loss at one index"
     ),
 }
 
@@ -46,12 +49,13 @@ class _StepGradientMeasurement(NamedTuple):
     norm: float
     cleared_gradients: bool
     set_rates: bool
+    graphs: list[int]  # the nodes of each backward pass
 
 
 class NormalizationProbe:
     """Finds out by trial steps how a script normalizes its loss over accumulated micro-batches.
 
-    `StepMonitor` runs the rehearsals that `probes` yields, and calls `measure` in each of them.
+    `StepMonitor` runs the rehearsals that `probes` yields, and calls `note_pass` and `measure` in each of them.
     """
 
     def __init__(self, worker: JobWorker) -> None:
@@ -59,6 +63,7 @@ class NormalizationProbe:
         self._answer: str | None = None
         self._measurements: dict[int, _StepGradientMeasurement] = {}  # by the number of micro-batches
         self._planted: tuple[torch.Tensor, torch.Tensor] | None = None  # a parameter, and the gradient that it got
+        self._graphs: list[int] = []  # of the current rehearsal
         self._chances = 0
         self._unclear_steps = 0
 
@@ -88,6 +93,7 @@ class NormalizationProbe:
 
     def _clear(self) -> None:
         self._planted = None
+        self._graphs = []
         for parameter in self._worker.optimizer_step.parameters():
             parameter.grad = None
 
@@ -97,6 +103,11 @@ class NormalizationProbe:
         parameter = min(trained, key=torch.numel)
         parameter.grad = torch.zeros_like(parameter)
         self._planted = parameter, parameter.grad
+
+    def note_pass(self, backward: BackwardPass) -> None:
+        """Call this before each backward pass. A small term would not show in the gradient's norm."""
+        if self._planted is not None:
+            self._graphs.append(sum(1 for _ in nodes_of(backward.roots)))
 
     def measure(self, step: LoopStep, optimizer: Any, *, has_set_rates: bool) -> None:
         """Call this before each optimizer's step in one of the rehearsals."""
@@ -113,9 +124,8 @@ class NormalizationProbe:
         ]
         parameter, planted_gradient = self._planted
         is_cleared = parameter.grad is not planted_gradient
-        self._measurements.setdefault(
-            step.micro_batches, _StepGradientMeasurement(sum(map(float, norms)), is_cleared, has_set_rates)
-        )
+        measurement = _StepGradientMeasurement(sum(map(float, norms)), is_cleared, has_set_rates, self._graphs)
+        self._measurements.setdefault(step.micro_batches, measurement)
 
     def _conclude(self) -> str | None:
         """Compare the probes with one and two micro-batches, and return the treatment if it is clear."""
@@ -124,6 +134,8 @@ class NormalizationProbe:
         single = self._measurements[1]
         double = self._measurements[2]
         if double.set_rates or double.cleared_gradients != single.cleared_gradients:
+            return "fill"
+        if len(double.graphs) > 1 and double.graphs != 2 * single.graphs:  # The two copies have had other losses.
             return "fill"
         if not single.norm:
             return None

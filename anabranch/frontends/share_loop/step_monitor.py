@@ -78,9 +78,9 @@ class StepMonitor:
         self._optimizer_step.watch(stack, self._after_optimizers, self._before_optimizer, self._after_optimizer)
         self.weights = WeightsGuard(self._optimizer_step, stack)
         self._edits = GradientEdits(self._optimizer_step.optimizers, stack)
-        self._losses = LossRecorder(self._after_pass, stack)
-        self.optimizers = OptimizerGuard(setup.model, worker, lambda: schedules.step, stack)
         self._normalization = NormalizationProbe(worker)
+        self._losses = LossRecorder(self._normalization.note_pass, self._after_pass, stack)
+        self.optimizers = OptimizerGuard(setup.model, worker, lambda: schedules.step, stack)
         self._step_hooks = stack.enter_context(ExitStack())
         self._batches: list[tuple[int, Any]] = []  # that the script has yet to take
         self._is_running = False
@@ -275,7 +275,10 @@ class StepMonitor:
 class LossRecorder:
     """Reads the training loss from the backward passes. Call `begin` before each step, and `total` after it."""
 
-    def __init__(self, after_pass: Callable[[], None], stack: ExitStack) -> None:
+    def __init__(
+        self, before_pass: Callable[[BackwardPass], None], after_pass: Callable[[], None], stack: ExitStack
+    ) -> None:
+        self._before_pass = before_pass
         self._after_pass = after_pass
         self._losses: list[torch.Tensor] = []
         self._expected = 0
@@ -283,6 +286,7 @@ class LossRecorder:
         watch_passes(self, stack)
 
     def before_backward(self, backward: BackwardPass) -> float:
+        self._before_pass(backward)
         if len(self._losses) < self._expected and len(backward.roots) == 1 and type(backward.loss) is torch.Tensor:
             self._losses.append(backward.loss)
         return 1.0

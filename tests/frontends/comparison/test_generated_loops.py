@@ -33,16 +33,21 @@ def assert_like_alone(loop, workers, finishers):
 
 
 @pytest.mark.processes
-def test_a_late_joiner_saves_the_same_as_a_worker_that_has_seen_another_die(tmp_path, round_):
+@pytest.mark.parametrize("method", ["local", "lockstep"])
+def test_a_late_joiner_saves_the_same_as_a_worker_that_has_seen_another_die(tmp_path, round_, method):
     options = GeneratedOptions(draw=2 * round_, including=("average made with deepcopy", "best weights"))
     cues = {
         "steady": [[0, "wait", "killed trains"], [12, "wait", "killed leaves"], [26, "wait", "late trains"]],
         "killed": [[0, "wait", "steady trains"], [10, "signal", "SIGKILL"]],
         "late": [[26, "start"]],
     }
-    with runs.Script(options, tmp_path).stage("fleet", launched=True) as stage:
+    if method == "lockstep":  # A replica that waited for another's progress would prevent it.
+        cues |= {"steady": [[1, "start"]], "killed": [[20, "signal", "SIGKILL"]]}
+    with runs.Script(options, tmp_path).stage(
+        "fleet", "--stay", "--set", f"job.method={method}", launched=True
+    ) as stage:
         for name in cues:
-            stage.start(name, cues=cues[name], example_s=0.05)
+            stage.start(name, cues=cues[name], example_s=0.1)
         steady, _, late = workers = stage.records()
     assert [one.status for one in workers] == [0, -signal.SIGKILL, 0], "\n".join(one.log for one in workers)
     assert_like_alone(options.loop, workers, [steady, late])

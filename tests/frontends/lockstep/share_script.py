@@ -144,7 +144,20 @@ def with_two_gradients(training):
         training.step(job)
 
 
+def with_a_penalty(training):
+    """Adds a term to the loss of each step's last micro-batch."""
+    job = training.share()
+    for _ in job.steps():
+        for index, batch in job.batches(numbered=True):
+            loss = training.losses(batch).mean() / options.accumulation
+            if (index + 1) % options.accumulation == 0:
+                loss = loss + 1e-3 * training.model[0].weight.abs().sum()
+            loss.backward()
+        training.step(job)
+
+
 LOOPS = {
+    "penalty": with_a_penalty,
     "epochs": by_epochs,
     "steps": by_steps,
     "carrying over": carrying_over,

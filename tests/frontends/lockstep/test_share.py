@@ -15,7 +15,7 @@ ALL_STEPS = list(range(1, 101))
 
 @pytest.fixture
 def loop_of(fleet_of):
-    return partial(fleet_of, script="share_script", settings=["--set", "job.method=lockstep"])
+    return partial(fleet_of, script="share_script")
 
 
 def test_unequal_workers_accumulate_clip_and_follow_their_schedulers(loop_of):
@@ -53,8 +53,14 @@ def test_a_loss_that_is_divided_by_the_tokens_of_its_step_stays_exact_until_the_
     assert any("one worker at a time trains a whole step" in result.output for result in results)
 
 
-def test_a_second_gradient_in_a_step_is_refused(loop_of):
-    fleet = loop_of(loop="two gradients", accumulation=1, steps=5)
+def test_a_term_at_the_last_index_counts_once(loop_of):
+    fleet = loop_of(loop="penalty", examples=240, steps=30)
+    fleet.start_together(a={}, b={})
+    fleet.expect_the_model_of_the_script_alone("a", "b")
+
+
+def test_a_second_gradient_in_a_step_is_refused_if_the_user_has_asked_for_lockstep(loop_of):
+    fleet = loop_of(loop="two gradients", accumulation=1, steps=5, settings=["--set", "job.method=lockstep"])
     fleet.start("a")
     assert fleet.status_of("a") == 1
     assert "the script makes a further backward pass" in fleet.output_of("a")
