@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from anabranch._util.system.memory import installed_bytes
+from anabranch.engines.optimizer.warm_start import is_too_large_to_copy
 from anabranch.errors import UsageError
 from anabranch.hook.brief import brief_run
 from anabranch.workers.session.controls import Controls
-
-# For each parameter. A worker has two copies of Adam's state during a snapshot, and so has a host on its machine.
-SNAPSHOT_MEMORY_BYTES = 32
 
 
 class Method(NamedTuple):
@@ -36,10 +33,6 @@ def reason_against_lockstep(setting: str, obstacle: str) -> str:
     return f"the script {obstacle}"
 
 
-def _is_large(controls: Controls) -> bool:
-    return controls.layout is not None and SNAPSHOT_MEMORY_BYTES * controls.layout.size > installed_bytes() / 2
-
-
 def choose_method(controls: Controls, obstacles: Mapping[str, bool]) -> Method:
     """Prefer lockstep, unless one of the `obstacles` applies, or the job or the user has decided against it."""
     chosen = _choose(controls, obstacles)
@@ -56,10 +49,11 @@ def _choose(controls: Controls, obstacles: Mapping[str, bool]) -> Method:
         return Method(False, job.recipe.method_reason)
     if setting == "local":
         return Method(False, 'job.method is "local"')
+    size = 0 if controls.layout is None else controls.layout.size
     everything = {
         **obstacles,
         "must leave some of its machine's time to others": controls.rests,
-        "has too large an optimizer to copy it in main memory": setting == "auto" and _is_large(controls),
+        "has too large an optimizer to copy it in main memory": setting == "auto" and is_too_large_to_copy(size),
     }
     obstacle = next((obstacle for obstacle, applies in everything.items() if applies), "")
     if obstacle:

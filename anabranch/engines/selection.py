@@ -20,6 +20,7 @@ import torch
 from anabranch._util.loops import run_async
 from anabranch.engines.departure import UNFINISHED
 from anabranch.engines.history import NO_HOST, JobHistory, own_folder
+from anabranch.engines.optimizer import warm_start
 from anabranch.errors import AnabranchError, CommandRefused, MemberRefused, ServerUnreachable, UsageError
 from anabranch.hook import host_move
 from anabranch.hook.brief import brief_run
@@ -127,6 +128,7 @@ def join_job(
         "name": answer.name,
         "head_start": ranks is None and not script.is_unchanged_loop,
         "exact_tensors": True,
+        "warm_start": options.get("warm_start") or (ranks is None and warm_start.is_wanted(script, optimizer)),
     }
     session = start_session(answer.url, model, optimizer, **options)
     _choices[session] = choice

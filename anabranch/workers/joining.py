@@ -61,7 +61,7 @@ def join(
         duty: The fraction of time spent training, above 0 and at most 1.
         offload_base: Keep the base weights (2 or 4 bytes per parameter) in host memory instead of on the device.
         warm_start: In a run that has already trained, copy the optimizer state of a peer with the same kind of
-            optimizer instead of warming up. Waits at most 20 s, and requires `optimizer`.
+            optimizer instead of warming up. Waits at most 60 s, and requires `optimizer`.
         timeout_s: Maximum seconds to wait for the server, the run, admission and the global model. Progress is
             logged. Without a timeout, a server that is down is an immediate error.
         on_adopt: Updates your own parameter copies, and disables probing. Called in the training thread with a

@@ -14,7 +14,6 @@ import torch
 from anabranch.engines import method
 from anabranch.engines.host_client import ASK_AGAIN_S, POLL_S, HostClient
 from anabranch.engines.job_worker.worker import JobWorker
-from anabranch.engines.lockstep.optimizer_states import Stateful
 from anabranch.engines.lockstep.pace import StepPace
 from anabranch.engines.lockstep.pieces import Piece, PieceLoader
 from anabranch.engines.lockstep.replica import Replica, TrainedPart
@@ -22,6 +21,7 @@ from anabranch.errors import AnabranchError, UsageError
 from anabranch.identity.script import Script
 from anabranch.queue.protocol.messages import REASON_LIMIT, Deal, StepSum
 from anabranch.workers.common.notes import show
+from anabranch.workers.model.attached_states import Stateful
 from anabranch.workers.model.devices import is_out_of_memory
 from anabranch.workers.sampling.sources import DatasetSource
 from anabranch.workers.session.participation import Participation
@@ -63,6 +63,7 @@ class LockstepWorker(JobWorker):
 
     Attributes:
         pieces: What is loaded of the current step.
+        sample: A micro-batch of the script, or None without lockstep.
         holders: All whose state a joining worker needs. A front end may add its own before the first step.
         needs_a_batch: Whether a worker without a part must still give its script a piece, whose weight is 0.
     """
@@ -91,6 +92,7 @@ class LockstepWorker(JobWorker):
         """
         super().__init__(session, script, stack, obstacle)
         self.pieces: list[Piece] = []
+        self.sample: Any = None
         self.holders = list(holders)
         self.needs_a_batch = False
         self._task: Deal | StepSum | None = None
@@ -110,8 +112,6 @@ class LockstepWorker(JobWorker):
         self._controls = self._rank_zero.with_controls(lambda controls: controls)
         self._pieces = PieceLoader(source, self._admission.recipe)
         self._pace = StepPace(self._admission.recipe.batch, source.micro)
-        sample = self.sample_batch()
-        self._pieces.loads_all = counts_tokens(sample) or self.tokens.count_labels(sample) is not None
         client.await_model()
         self._controls.await_data(False)  # That compares the script's model with the one that has just arrived.
         grain = self._admission.splitting.even_part
@@ -119,6 +119,18 @@ class LockstepWorker(JobWorker):
         self._replica.can_repeat = can_repeat
         self._synchronized = set(map(id, self._replica.gradients.parameters))
         self._compare_batch()
+        self._read_sample(counts_tokens)
+
+    def _read_sample(self, counts_tokens: Callable[[Any], bool]) -> None:
+        """A deal's pieces are loaded before a loop's epoch begins, in which the script may only fill its dataset."""
+        try:
+            self.sample = self.sample_batch()
+        except AnabranchError:
+            raise
+        except Exception as error:
+            self.demand_local_steps(f"cannot load its examples before its loop ({type(error).__name__})")
+        else:
+            self._pieces.loads_all = counts_tokens(self.sample) or self.tokens.count_labels(self.sample) is not None
 
     def _compare_batch(self) -> None:
         recipe = self._admission.recipe

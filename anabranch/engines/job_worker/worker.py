@@ -21,6 +21,8 @@ from anabranch.engines.job_worker.part_tokens import PartTokens
 from anabranch.engines.job_worker.progress import EpochPosition, JobProgress
 from anabranch.engines.job_worker.rank_zero import RankZero
 from anabranch.engines.job_worker.result import JobResult
+from anabranch.engines.optimizer import warm_start
+from anabranch.engines.optimizer.scalers import HiddenScalers
 from anabranch.engines.optimizer.scaling import shortened_warmup
 from anabranch.engines.optimizer.step import WHOLE, BatchPart, OptimizerStep
 from anabranch.engines.selection import may_precede_launch, note_finish
@@ -66,6 +68,7 @@ class JobWorker:
         repeats: The optimizer steps that this worker has yet to make on its last generation.
         has_trained: Whether this worker has begun any step.
         optimizer_step: The current step of the script's optimizers, which `take` begins.
+        scalers: The script's gradient scalers.
         tokens: Gives the factor on the current step's loss, if that is a mean over tokens.
         stride_evidence: It exists if the job could give this worker long strides.
         evaluation: Coordinates the script's evaluations with the other workers.
@@ -115,6 +118,8 @@ class JobWorker:
         self.optimizer_step = OptimizerStep(session._optimizers)
         scalings = [] if rank_zero.client is None else rank_zero.client.scalings
         self.stride_evidence = None if rank_zero.client is None else rank_zero.client.stride_evidence
+        self.scalers = HiddenScalers(stack)
+        rank_zero.with_controls(lambda controls: warm_start.attach(controls, self.scalers, scalings))
         noises = [scaling.noise for scaling in scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
         if rank_zero.client is not None and not self.is_lockstep:

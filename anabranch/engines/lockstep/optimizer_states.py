@@ -7,7 +7,7 @@ the place of each other tensor.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import msgpack
 import numpy as np
@@ -15,18 +15,12 @@ import torch
 from safetensors.torch import save
 
 from anabranch.errors import StateUnusable
+from anabranch.workers.model.attached_states import Stateful
 from anabranch.workers.model.optimizer_state import unpacked
 from anabranch.workers.model.state_dtypes import loading_dtypes
 
 _STRUCTURE = "structure"
 _TENSOR, _TUPLE, _DTYPE = range(3)  # msgpack's extension types
-
-
-class Stateful(Protocol):
-    """An optimizer, a scheduler or a gradient scaler."""
-
-    def state_dict(self) -> dict[str, Any]: ...
-    def load_state_dict(self, state_dict: dict[str, Any], /) -> Any: ...
 
 
 def pack_states(holders: Sequence[Stateful]) -> memoryview:

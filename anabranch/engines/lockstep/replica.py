@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from anabranch.engines.lockstep.gradients import SPARSE, Gradients, by_layers
-from anabranch.engines.lockstep.optimizer_states import Stateful
 from anabranch.engines.lockstep.overlap import Overlap
 from anabranch.engines.lockstep.samples import sample_of
 from anabranch.engines.lockstep.snapshots import Snapshots
@@ -32,6 +31,7 @@ from anabranch.queue.protocol.messages import (
 from anabranch.workers.common.notes import show
 from anabranch.workers.member.client import DRAINED_LEAVE_S, LEAVE_S
 from anabranch.workers.member.versions.adoption import Float32
+from anabranch.workers.model.attached_states import Stateful
 from anabranch.workers.session.controls import Controls
 
 REPEAT_S = 1.0  # between two equal `Ready` messages

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 
 from anabranch.engines.attachments import outlasting_outages
 from anabranch.engines.host_client import RESULT_TIMEOUT_S
-from anabranch.engines.lockstep.optimizer_states import Stateful, load_states, pack_states
+from anabranch.engines.lockstep.optimizer_states import load_states, pack_states
 from anabranch.engines.lockstep.transfers import StepTransfers
 from anabranch.errors import ServerError, StateUnusable
 from anabranch.merge.codecs import encode
 from anabranch.queue.protocol.messages import Claim, Deal, Published, StepSnapshot, pack
+from anabranch.workers.model.attached_states import Stateful
 from anabranch.workers.session.controls import Controls
 
 log = logging.getLogger("anabranch.worker")

@@ -8,7 +8,7 @@ too. The measured ratio of the norms undoes this (docs/design/algorithm.md).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.engines.optimizer.gradient_noise import GradientNoise
@@ -50,6 +50,14 @@ class Scaling:
 
     def begin_after(self, earlier_steps: int) -> None:
         self._remembered = min(float(earlier_steps), 1 / max(1e-9, 1 - self._response.memory))  # steps
+
+    def state_dict(self) -> dict[str, float]:
+        """Describe the parts from which the optimizer's state has come, for a joiner that gets that state."""
+        return {"remembered": self._remembered, "division": self._division}
+
+    def load_state_dict(self, state: Mapping[str, float], /) -> None:
+        self._remembered = max(0.0, state["remembered"])
+        self._division = max(0.0, state["division"])
 
     def next(self, items: int, stride: float, fleet_items: float | None) -> Factors:
         """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps.

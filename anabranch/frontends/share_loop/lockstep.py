@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from anabranch.engines.job_worker.lockstep import LockstepWorker
-from anabranch.engines.lockstep.holders import HiddenScalers, LoopOptimizer
+from anabranch.engines.lockstep.holders import LoopOptimizer
 from anabranch.engines.lockstep.pieces import Piece
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.share_setup import ShareSetup
@@ -46,7 +46,6 @@ class LoopReplica:
 
     Attributes:
         gradients: Follows the script through the step that `begin_step` has begun.
-        scalers: The script's gradient scalers.
     """
 
     def __init__(self, setup: ShareSetup, worker: LockstepWorker, settings: SettingsGuard, stack: ExitStack) -> None:
@@ -56,12 +55,11 @@ class LoopReplica:
         self._reports: list[tuple[int, Any, Any]] = []  # that wait for the end of the step
         self.gradients = SummedGradients(worker, stack, seems_complete=lambda: False)
         watch_passes(self.gradients, stack)
-        self.scalers = HiddenScalers(stack)
         for optimizer in worker.optimizer_step.optimizers:
             worker.holders.append(LoopOptimizer(optimizer, lambda: self._place, settings.own))
-        worker.holders.append(self.scalers)
+        worker.holders.append(worker.scalers)
         self._label_counts: set[float] = set()  # per example
-        self._compare_labels_of_rows(worker.sample_batch())
+        self._compare_labels_of_rows(worker.sample)
 
     # --- a step -------------------------------------------------------------------------------------------
 

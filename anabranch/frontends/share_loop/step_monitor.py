@@ -178,8 +178,8 @@ class StepMonitor:
         self._restore_buffers = preserved(self._setup.model.buffers())
         self._step_hooks.callback(self._restore_buffers)
         self._step_hooks.callback(self._inventory.preserved())
-        if self._replica is not None and self._worker.is_lockstep:
-            self._step_hooks.callback(self._replica.scalers.preserved())
+        if self._worker.is_lockstep:
+            self._step_hooks.callback(self._worker.scalers.preserved())
 
     def _before_optimizer(self, optimizer: Any) -> None:
         """Check that the script steps its optimizer at the right moment, and measure the gradient of a probe."""

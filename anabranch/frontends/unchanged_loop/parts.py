@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import torch
 
+from anabranch.engines.optimizer import warm_start
 from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.evidence.examination import Examination
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
@@ -83,6 +84,7 @@ class LoopParts:
             self.stack,
             scales_clipping=admitted.scales_clipping,
         )
+        warm_start.attach(admitted.controls, self.optimizers.scalers, self.optimizers.strides.scalings)
         self.draws = RandomStates(admitted.seed, admitted.session.data_seed, self.stack, self.store.accelerators)
         self.examination = Examination(self.evidence, optimized, admitted.limits.batch, self.stack)
         self.optimizer_checks = OptimizerChecks(self.evidence)

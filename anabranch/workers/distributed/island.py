@@ -453,8 +453,7 @@ class Island(Participation):
         follow(self._selection, layout, {"extra": [tensor.name for tensor in layout.tensors], "trained_child": child})
 
     def _optimizer_state(self, fragments: list[list[str]]) -> OptimizerState:
-        only = self.optimizer if len(self._optimizers) == 1 else None
-        return OptimizerState(self._selection, only, fragments, self._adopter.copies.keys)
+        return OptimizerState(self._selection, self._optimizers, fragments, self._adopter.copies.keys)
 
     def _begin_sharded(self) -> None:
 

@@ -1,7 +1,8 @@
 """Serializes optimizer state as safetensors, by parameter name, for warm starts.
 
 Gradient statistics such as AdamW's moments are nearly equal across workers. Only per-parameter state is sent, one
-part per fragment; learning rate and weight decay stay local. For sharded models, see `sharded_state.py`.
+part per fragment, with any `AttachedStates`. Learning rate and weight decay stay local. For sharded models,
+see `sharded_state.py`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from safetensors.torch import load, save
 
 from anabranch.errors import StateUnusable
 from anabranch.workers.member.versions.warm_start import Parts, StateFragment, StateStore, WarmStart
+from anabranch.workers.model.attached_states import AttachedStates
 from anabranch.workers.model.optimizer_copies import Optimizers, in_training, inner, optimizers_of
 from anabranch.workers.model.state_dtypes import loading_dtypes
 from anabranch.workers.model.tensors import is_sharded, local, share_in, trainable
@@ -27,6 +29,7 @@ from anabranch.workers.model.tensors import is_sharded, local, share_in, trainab
 log = logging.getLogger("anabranch.worker")
 
 ABOUT = "/about"  # JSON: no parameter has an empty name
+ATTACHED = "/attached"  # likewise
 MIN_COVERED = 0.9  # fraction of trainable elements that a peer's state must cover
 _NOT_NEGATIVE = {"exp_avg_sq", "max_exp_avg_sq", "square_avg", "sum", "exp_inf", "acc_delta", "row_var", "col_var"}
 
@@ -49,13 +52,13 @@ StateShards = dict[str, StateShard]
 """By "parameter/key", as in `State`."""
 
 
-def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> StateShards:
+def copy_state(model: torch.nn.Module, optimizers: Optimizers) -> StateShards:
     """Copy the local state at a step boundary. Raises `StateUnusable` if there is none."""
-    optimizer = _required(optimizer)
+    owners = _owners(optimizers)
     copied: StateShards = {}
     for name, parameter in trainable(model):
-        state = optimizer.state.get(parameter, {})
-        if not _is_warm(state):
+        optimizer = owners.get(parameter)
+        if optimizer is None or not _is_warm(state := optimizer.state.get(parameter, {})):
             continue
         for key, value in state.items():
             if isinstance(value, torch.Tensor):
@@ -68,10 +71,13 @@ def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) 
             elif value is not None:
                 raise StateUnusable(f"{_kind(optimizer)} keeps a {type(value).__name__} as {key!r} of {name!r}")
     if not copied:
-        raise StateUnusable(f"{_kind(optimizer)} keeps no state, or none yet")
-    about = bytearray(json.dumps({"optimizer": _kind(optimizer)}).encode())
-    copied[ABOUT] = _whole(torch.frombuffer(about, dtype=torch.uint8))
+        raise StateUnusable(f"{_kind(optimizers)} keeps no state, or none yet")
+    copied[ABOUT] = _as_json({"optimizer": _kind(optimizers)})
     return copied
+
+
+def _as_json(value: object) -> StateShard:
+    return _whole(torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8))
 
 
 def parameter_of(path: str) -> str:
@@ -109,18 +115,21 @@ class OptimizerState:
     def __init__(
         self,
         model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer | None,
+        optimizers: Optimizers,
         fragments: Sequence[Sequence[str]],
         copies: frozenset[str] = frozenset(),
+        attached: AttachedStates | None = None,
     ) -> None:
         """`copies` names the state keys that hold parameter copies. These are set from the local weights, since the
         peer's weights differ."""
         self._model = model
-        self._optimizer = optimizer
+        self._optimizers = optimizers
+        self._attached = attached or AttachedStates()
+        self._taken_attached: dict[str, Any] = {}
         self._copies = copies
         self._fragments = [{"", *names} for names in fragments]
         self._taken: Moments = {}
-        self._before: Moments | None = None  # the state before `finish`
+        self._before: list[Moments] | None = None  # each optimizer's state before `finish`
 
     def parts(self) -> Parts:
         copied = self.shares()
@@ -128,7 +137,7 @@ class OptimizerState:
 
     def shares(self) -> deque[StateShards]:
         """Copy the local state, split by fragment."""
-        copied = copy_state(self._model, self._optimizer)
+        copied = copy_state(self._model, self._optimizers) | {ATTACHED: _as_json(self._attached.collect())}
         return deque({path: copied[path] for path in copied if parameter_of(path) in of} for of in self._fragments)
 
     def take(self, part: StateFragment) -> int | None:
@@ -146,15 +155,18 @@ class OptimizerState:
         self._check_is_new()
 
     def _check_is_new(self) -> None:
-        state = _required(self._optimizer).state
-        if any(_is_warm(state.get(parameter, {})) for _, parameter in trainable(self._model)):
+        owners = _owners(self._optimizers)
+        known = (parameter for _, parameter in trainable(self._model) if parameter in owners)
+        if any(_is_warm(owners[parameter].state.get(parameter, {})) for parameter in known):
             raise StateUnusable("the local optimizer already has state")
 
     def check(self, part: State) -> None:
         """Validate a part against the local optimizer, and stage it for `finish`. A different class, key or shape, a
         non-finite value, or a negative second moment raises `StateUnusable`."""
         try:
-            self._taken |= _checked(self._model, _required(self._optimizer), part)
+            self._taken |= _checked(self._model, self._optimizers, part)
+            if ATTACHED in part:
+                self._taken_attached = dict(json.loads(part[ATTACHED].numpy().tobytes()))
         except StateUnusable:
             raise
         except Exception as error:  # it came from somewhere else, and optimizers differ
@@ -172,12 +184,15 @@ class OptimizerState:
         for parameter, kept in taken.items():
             for key in self._copies & kept.keys():
                 kept[key] = parameter.detach().to(kept[key].dtype, copy=True)
-        self._before = {parameter: dict(kept) for parameter, kept in _required(self._optimizer).state.items()}
+        optimizers = _required(self._optimizers)
+        self._before = [{parameter: dict(kept) for parameter, kept in one.state.items()} for one in optimizers]
         try:
-            _apply(_required(self._optimizer), taken)
+            for optimizer in optimizers:
+                _apply(optimizer, taken)
         except Exception as error:
             self.undo()
             raise _unusable(error) from error
+        self._attached.receive(self._taken_attached)
         return len(taken)
 
     def drop(self) -> None:
@@ -186,9 +201,9 @@ class OptimizerState:
     def undo(self) -> None:
         """Revert `finish`, if it ran."""
         if self._before is not None:
-            state = _required(self._optimizer).state
-            state.clear()
-            state.update(self._before)
+            for optimizer, before in zip(_required(self._optimizers), self._before, strict=True):
+                optimizer.state.clear()
+                optimizer.state.update(before)
             self._before = None
 
 
@@ -287,10 +302,20 @@ def _is_finite(value: Any) -> bool:
     return not isinstance(value, torch.Tensor) or bool(torch.isfinite(local(value)).all())
 
 
-def _required(optimizer: torch.optim.Optimizer | None) -> torch.optim.Optimizer:
-    if optimizer is None:
+def _required(optimizers: Optimizers) -> list[torch.optim.Optimizer]:
+    if not optimizers_of(optimizers):
         raise StateUnusable("the session was not given its optimizer")
-    return inner(optimizer)
+    return list(map(inner, optimizers_of(optimizers)))
+
+
+def _owners(optimizers: Optimizers) -> dict[torch.Tensor, torch.optim.Optimizer]:
+    """Return the optimizer of each parameter."""
+    owners: dict[torch.Tensor, torch.optim.Optimizer] = {}
+    for optimizer in _required(optimizers):
+        for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+            if owners.setdefault(parameter, optimizer) is not optimizer:
+                raise StateUnusable("two optimizers train the same parameter")
+    return owners
 
 
 def _is_warm(state: dict[str, Any]) -> bool:
@@ -298,8 +323,8 @@ def _is_warm(state: dict[str, Any]) -> bool:
     return bool(state) and float(state.get("step", 1)) >= 1
 
 
-def _kind(optimizer: torch.optim.Optimizer) -> str:
-    return f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
+def _kind(optimizers: Optimizers) -> str:
+    return " and ".join(f"{type(one).__module__}.{type(one).__qualname__}" for one in _required(optimizers))
 
 
 def _unusable(error: Exception) -> StateUnusable:
@@ -310,19 +335,21 @@ def _whole(value: torch.Tensor) -> StateShard:
     return StateShard(value, value.shape, share_in(value))
 
 
-def _checked(model: torch.nn.Module, optimizer: torch.optim.Optimizer, part: State) -> Moments:
-    """Validate a part of a peer's optimizer state against this optimizer. Raises `StateUnusable`."""
+def _checked(model: torch.nn.Module, optimizers: Optimizers, part: State) -> Moments:
+    """Validate a part of a peer's optimizer state against these optimizers. Raises `StateUnusable`."""
     about = json.loads(part[ABOUT].numpy().tobytes())
-    ours = {"optimizer": _kind(optimizer)}
+    ours = {"optimizer": _kind(optimizers)}
     if about != ours:
         raise StateUnusable(f"the peer's optimizer is {str(about)[:200]}, ours is {ours}")
-    groups = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
+    owners = _owners(optimizers)
+    all_groups = (group for optimizer in _required(optimizers) for group in optimizer.param_groups)
+    groups = {parameter: group for group in all_groups for parameter in group["params"]}
     found: dict[str, State] = {}
     for path, value in part.items():
         found.setdefault(parameter_of(path), {})[path.rpartition("/")[2]] = value
     known = [(name, parameter) for name, parameter in trainable(model) if name in found and parameter in groups]
     # Build all templates before validating: they run optimizer steps, which may be collective.
-    templates = [_template(optimizer, groups[parameter], parameter) for _, parameter in known]
+    templates = [_template(owners[parameter], groups[parameter], parameter) for _, parameter in known]
     pairs = zip(known, templates, strict=True)
     return {parameter: _as_ours(name, found[name], template) for (name, parameter), template in pairs}
 
@@ -376,5 +403,7 @@ def _apply(optimizer: torch.optim.Optimizer, state: Moments) -> None:
         for parameter, number in zip(live["params"], saved["params"], strict=True):
             if parameter in state:
                 own["state"][number] = state[parameter]
+    groups = optimizer.param_groups
     with loading_dtypes(preserve=False):
         optimizer.load_state_dict(own)
+    optimizer.param_groups = groups  # Torch creates equal ones, but the script may refer to these.

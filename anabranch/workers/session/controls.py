@@ -10,6 +10,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import Claim
 from anabranch.workers.member.client import Client
+from anabranch.workers.model.attached_states import AttachedStates
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.session.background import Background
 from anabranch.workers.session.membership import Membership
@@ -41,6 +42,7 @@ class Controls(NamedTuple):
     load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit
     follow_versions: Callable[[bool], None]  # as `StepBoundary.follow_versions`
     note_warm_start: Callable[[], None]  # The optimizers have a peer's state, and need no warm-up.
+    attached: AttachedStates  # what a peer gets together with that state
     rests: bool  # whether the worker idles between its steps, for a duty cycle or for inference
     has_precise_base: Callable[[], bool]  # as `LocalModel.has_precise_base`
     show_exact: Callable[[float], None]  # as `LocalModel.show_exact`, within a time limit

@@ -22,6 +22,7 @@ from anabranch.workers.member.versions.adoption import ParameterStore
 from anabranch.workers.member.versions.final_model import final_fragments
 from anabranch.workers.member.versions.warm_start import StateStore, WarmStart
 from anabranch.workers.model import exact_parameters
+from anabranch.workers.model.attached_states import AttachedStates
 from anabranch.workers.model.comparison import compare
 from anabranch.workers.model.description import full_description
 from anabranch.workers.model.fingerprint import fingerprint, is_readable
@@ -61,6 +62,7 @@ class LocalModel:
     description: dict[str, Any] = field(default_factory=lambda: {"extra": []})
     joined_before_model: bool = False  # whether the run had no model yet when the tensors were selected
     buffers: dict[str, Buffer] = field(default_factory=dict)  # synchronized buffers
+    attached: AttachedStates = field(default_factory=AttachedStates)
     layout: Layout | None = None
     store: TorchStore | None = None
     _prepared: tuple[RunRecord, ParameterStore] | None = field(default=None, init=False)
@@ -205,7 +207,7 @@ class LocalModel:
 
         if self._state is None:
             assert self.layout is not None
-            only = self.optimizers[0] if len(self.optimizers) == 1 else None
-            own = OptimizerState(self.selection, only, names_in(self.layout), self.adopter.copies.keys)
+            names = names_in(self.layout)
+            own = OptimizerState(self.selection, self.optimizers, names, self.adopter.copies.keys, self.attached)
             self._state = self.companion.state_store(own)
         return exchange(warm, self._state, background.call_soon, wanted=warming_up and self.companion.may_take_over())

@@ -126,8 +126,8 @@ class Session(Participation):
         float32_base: bool = False,
     ) -> None:
         optimizers = optimizers_of(optimizer)
-        if warm_start and len(optimizers) != 1:
-            raise UsageError("warm_start=True requires the optimizer argument, with a single optimizer")
+        if warm_start and not optimizers:
+            raise UsageError("warm_start=True requires the optimizer argument")
         duty = real("duty", duty, above=0, most=1)
         self._model = model
         self._optimizers = optimizers
@@ -385,6 +385,7 @@ class Session(Participation):
             load_final=self._boundary.load_final,
             follow_versions=self._boundary.follow_versions,
             note_warm_start=self._on_warm_start,
+            attached=self._local.attached,
             rests=self._rests.duty < 1 or self._rests.yields,
             has_precise_base=self._local.has_precise_base,
             show_exact=lambda within_s: self._local.show_exact(self._client, within_s),

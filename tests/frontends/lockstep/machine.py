@@ -15,7 +15,7 @@ class Machine:
     name: str
     marks: str  # a folder that all machines share
     example_s: float = 0.0
-    cues: dict = field(default_factory=dict)  # by step or "batch N": "join NAME", "mark NAME" or a signal's name
+    cues: dict = field(default_factory=dict)  # by step or "batch N": "join", "dawdle" or "mark" NAME, or a signal
 
     @classmethod
     def of_this_process(cls):
@@ -32,6 +32,8 @@ class Machine:
         if action == "join":  # The host needs a moment to hear of a worker whose script has begun.
             wait_until_sync(Path(self.marks, f"{name}.mark").exists, f"{name} is marked")
             time.sleep(0.5)
+        elif action == "dawdle":  # until that mark exists, so that the job keeps making steps but does not end
+            time.sleep(0.0 if Path(self.marks, f"{name}.mark").exists() else 0.6)
         else:
             self.mark(name)
         if action.startswith("SIG"):

@@ -1,4 +1,4 @@
-"""In lockstep, the workers of an unchanged loop that accumulates end with the weights of the script alone."""
+"""In lockstep, the workers of an unchanged loop that accumulates batches end with the weights of the script alone."""
 
 import random
 import signal
@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from anabranch.cli import app
 from anabranch.engines.departure import UNFINISHED
 from tests.frontends.unchanged_loop.conftest import seeds
+from tests.support.up import LOCAL_STEPS
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
@@ -38,6 +39,8 @@ def test_unequal_workers_divide_the_batches_of_each_step(loop_of):
         {"loop": "carrying over", "evaluates": True},
         {"loop": "carrying over", "clears": True},
         {"loop": "across epochs", "loaders": 1},
+        {"loop": "no loader", "evaluates": True},
+        {"loop": "step ahead"},
         {"loop": "accelerate"},
         {"loop": "accelerate", "accumulation": 2, "examples": 122},
     ],
@@ -55,6 +58,15 @@ def test_every_worker_evaluates_and_saves_the_weights_that_the_script_has_alone(
     fleet.start_together(a=EQUAL, b=EQUAL)
     for result in fleet.expect_the_model_of_the_script_alone("a", "b"):
         assert result.logged("loss") == pytest.approx(fleet.result("alone").logged("loss"), rel=1e-3)
+
+
+def test_batch_norm_gives_the_weights_of_the_script_alone_and_the_same_statistics_on_all_workers(loop_of):
+    fleet = loop_of(normalizes=True, batch=16, examples=960, epochs=4, evaluates=True)
+    fleet.start_together(a=EQUAL | {"example_s": 0.0005}, b=EQUAL | {"example_s": 0.001})
+    a, b = fleet.expect_the_model_of_the_script_alone("a", "b")
+    assert a.statistics == pytest.approx(b.statistics, rel=1e-5)
+    assert a.statistics == pytest.approx(fleet.result("alone").statistics, abs=0.05)
+    assert a.logged("loss") == pytest.approx(b.logged("loss"), rel=1e-4)
 
 
 def test_a_joiner_gets_the_optimizer_and_the_scaler_and_skips_the_same_overflows(loop_of):
@@ -132,6 +144,18 @@ def test_a_script_that_divides_its_gradients_itself_gets_local_steps(loop_of):
     assert a.moved == b.moved
     assert a.distance_to(fleet.result("alone")) < 0.3
     assert "changes its gradients itself" in a.output
+
+
+def test_under_local_steps_a_joiner_gets_the_optimizer_and_the_scaler_too(loop_of):
+    fleet = loop_of(overflows_at=[-1], epochs=8, settings=LOCAL_STEPS)
+    fleet.start("first", cues={str(step): "dawdle late" for step in range(25, 160)} | {"30": "mark"})
+    fleet.await_mark("first")
+    fleet.start("late", cues={str(step): "mark" for step in range(160)})
+    late = fleet.result("late")
+    [remembered] = late.logged("remembered").values()
+    assert remembered > 25
+    [scale] = late.logged("scale").values()
+    assert scale > 2**17  # A new scaler has 2**16, and doubles that only after seven steps.
 
 
 def test_the_job_changes_to_local_steps(loop_of):

@@ -13,8 +13,10 @@ from safetensors.torch import load, save
 
 from anabranch.errors import StateUnusable
 from anabranch.workers.member.versions.warm_start import StateFragment
+from anabranch.workers.model.attached_states import AttachedStates
 from anabranch.workers.model.optimizer_state import (
     ABOUT,
+    ATTACHED,
     OptimizerState,
     StateShard,
     copy_state,
@@ -85,7 +87,7 @@ def test_it_travels_in_a_part_for_each_fragment() -> None:
     fragments, keys = [["2.weight"], ["0.weight", "2.bias"]], ("exp_avg", "exp_avg_sq", "step")
     parts = list(OptimizerState(giver, its, fragments).parts())
     assert [set(load(bytes(part))) for part in parts] == [
-        {ABOUT, *(f"{name}/{key}" for name in names for key in keys)} for names in fragments
+        {ABOUT, ATTACHED, *(f"{name}/{key}" for name in names for key in keys)} for names in fragments
     ]
     taker, ours = made()
     assert load_state(taker, ours, *parts) == 3
@@ -132,6 +134,31 @@ def test_a_wrapped_optimizer_is_looked_into() -> None:
     taker, ours = made()
     assert load_state(taker, Wrapped(ours), pack(copy_state(giver, Wrapped(its)))) == 3
     assert len(ours.state) == 3
+
+
+def test_several_optimizers_travel_with_their_attached_states() -> None:
+    def two_optimizers(steps):
+        model, _ = made()
+        optimizers = [torch.optim.Adam(model[0].parameters()), torch.optim.SGD(model[2].parameters(), momentum=0.9)]
+        scaler = torch.amp.GradScaler("cpu", growth_interval=1)
+        for _ in range(steps):
+            scaler.scale(sum(parameter.square().sum() for parameter in model.parameters())).backward()
+            for optimizer in optimizers:
+                scaler.step(optimizer)
+            scaler.update()
+        return model, optimizers, scaler, AttachedStates()
+
+    giver, its, its_scaler, given = two_optimizers(3)
+    given.attach("scaler", its_scaler)
+    [part] = OptimizerState(giver, its, [[name for name, _ in giver.named_parameters()]], attached=given).parts()
+    taker, ours, our_scaler, taken = two_optimizers(0)
+    group = ours[0].param_groups[0]
+    OptimizerState(taker, ours, [], attached=taken).take(StateFragment(part, first=True, last=True))
+    taken.attach("scaler", our_scaler)
+    for one, other in zip(its, ours, strict=True):
+        torch.testing.assert_close(other.state_dict()["state"], one.state_dict()["state"], rtol=0, atol=0)
+    assert our_scaler.get_scale() == its_scaler.get_scale() == 2**19
+    assert ours[0].param_groups[0] is group
 
 
 def test_without_state_there_is_nothing_to_give() -> None:

@@ -194,7 +194,7 @@ def test_a_worker_without_an_optimizer_is_told_what_that_means(alone, caplog, op
 
 
 @pytest.mark.parametrize(
-    ("tokens", "over", "waits", "warmth"), [(0, False, 0, 1.0), (9, True, 0, 0.05), (9, False, 20, 0.05)]
+    ("tokens", "over", "waits", "warmth"), [(0, False, 0, 1.0), (9, True, 0, 0.05), (9, False, 60, 0.05)]
 )
 def test_a_joiner_waits_for_a_peers_optimizer_state_no_longer_than_is_said(alone, tokens, over, waits, warmth):
     """And not at all if everybody's is new."""

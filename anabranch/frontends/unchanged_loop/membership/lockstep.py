@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 
 from anabranch.engines import method
-from anabranch.engines.lockstep.holders import HiddenScalers, LoopOptimizer
+from anabranch.engines.lockstep.holders import LoopOptimizer
 from anabranch.engines.lockstep.pace import StepPace
 from anabranch.engines.lockstep.replica import Replica, TrainedPart
 from anabranch.engines.lockstep.samples import sample_of
@@ -89,7 +89,7 @@ class LoopLockstep:
         self._stand_ins = passes.stand_ins
         self._place = ""  # where the script is, if it publishes or loads a snapshot now
         holders = [LoopOptimizer(one, lambda: self._place, ()) for one in self.optimizer_step.optimizers]
-        self._replica = Replica(controls, None, [*holders, HiddenScalers(stack)], admitted.grain, 0)
+        self._replica = Replica(controls, None, [*holders, steps.scalers], admitted.grain, 0)
         self._replica.can_repeat = False
         self._replica.obstacle = admitted.local_because
         self._gradients = SummedGradients(self, stack, self._may_end_early)

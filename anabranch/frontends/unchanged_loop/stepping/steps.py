@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from anabranch.engines.optimizer.response import OptimizerResponse
+from anabranch.engines.optimizer.scalers import HiddenScalers
 from anabranch.engines.optimizer.step import WHOLE, OptimizerStep
 from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch, after
 from anabranch.frontends.unchanged_loop.stepping.gradient_edits import GradientEdits
@@ -25,6 +26,7 @@ class ScaledSteps:
         last_state: What they have done in the one before.
         skipped: The steps that a gradient scaler has skipped.
         strides: The source of the factors.
+        scalers: The script's gradient scalers.
         edits: Notices what the script itself does to its gradients.
         whole_step_reason: Why a worker must not train a part of a step, or "".
     """
@@ -43,6 +45,7 @@ class ScaledSteps:
         self.last_state = StepState.EMPTY
         self.skipped = 0
         self.strides = Strides(responses)
+        self.scalers = HiddenScalers(stack)
         self._step = OptimizerStep(optimizers)
         self._step.install(stack, scales_clipping=scales_clipping, noises=self.strides.noises)
         self.edits = GradientEdits(optimizers, stack)

@@ -41,13 +41,14 @@ class Strides:
     """Computes the factors on the gradient and learning rate that make up for the other workers' batches.
 
     Attributes:
+        scalings: One for each optimizer, unless the job uses fixed factors.
         noises: For each optimizer, the estimate that its steps must feed with their gradients.
     """
 
     def __init__(self, responses: list[OptimizerResponse | None] | None) -> None:
         """Without `responses`, the job uses fixed factors."""
-        self._scalings = [Scaling(response or OptimizerResponse(), 1) for response in responses or ()]
-        self.noises = [scaling.noise for scaling in self._scalings]
+        self.scalings = [Scaling(response or OptimizerResponse(), 1) for response in responses or ()]
+        self.noises = [scaling.noise for scaling in self.scalings]
         for noise in self.noises:
             noise.rest_steps = NOISE_REST_STEPS
             noise.transient = TransientSignal()
@@ -63,13 +64,13 @@ class Strides:
     @property
     def noise(self) -> float:
         """In the squared gradient of the script's step, the ratio of the rest to the part that limits a stride."""
-        transients = [scaling.noise.transient for scaling in self._scalings]
+        transients = [scaling.noise.transient for scaling in self.scalings]
         share = max((transient.share for transient in transients if transient is not None), default=1.0)
         return (1 / share - 1) * self._part.items / self._part.batch
 
     @property
     def _is_scale_invariant(self) -> bool:
-        return sum(one.invariance.holds for one in self._observers.values()) == max(1, len(self._scalings))
+        return sum(one.invariance.holds for one in self._observers.values()) == max(1, len(self.scalings))
 
     def with_safeguards(self, capacity: Capacity) -> Capacity:
         """Add to the report what allows this worker a longer stride."""
@@ -94,7 +95,7 @@ class Strides:
         whole = whole_size * self._expected_batches
         items = round(size * max(1.0, share * self._expected_batches))
         factors = []
-        for scaling in self._scalings:
+        for scaling in self.scalings:
             scaling.batch = whole
             factors.append(scaling.next(items, 1.0, whole))
         self._part = BatchPart(items, whole, factors=factors)
@@ -130,7 +131,7 @@ class Strides:
         """Follow the job's tuned rates, and add to the report what this worker knows about its optimizers."""
         if self._is_scale_invariant:
             capacity = capacity.model_copy(update={"scale_invariant": True})
-        return exchange_tuned_rates(self._scalings, job, capacity)
+        return exchange_tuned_rates(self.scalings, job, capacity)
 
     def end(self, batches: int) -> None:
         self._accumulations.append(batches)

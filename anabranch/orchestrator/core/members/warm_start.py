@@ -1,4 +1,4 @@
-"""Relaying of a peer's inner optimizer state to a joiner (`--warm-start`).
+"""Relaying of a peer's inner optimizer state to a joiner.
 
 Nothing is stored. If a request or answer is lost, the joiner asks again and lists the peers that could not help.
 """
@@ -7,13 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from anabranch.merge.codecs import encoded_bytes
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Send
+from anabranch.orchestrator.core.job import links
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import PeerState, SendState, StateOffer, StateRequest
 
 WARM_STEPS = 20  # steps after which a peer's optimizer moments are useful
+STATE_BYTES = 8  # for each parameter, with the two moments of Adam
+MAX_TRANSFER_S = 30.0  # for each of two links. A joiner waits no longer, and the peer's updates would be held up.
 
 
 def asked(state: State, event: Received, message: StateRequest, now: float) -> Iterator[Instruction]:
@@ -24,23 +28,33 @@ def asked(state: State, event: Received, message: StateRequest, now: float) -> I
         return
     peers = [m for m in state.members.values() if m is not joiner and m.incarnation not in message.not_from]
     longest_s = eligibility.longest_step_s(state, now)
-    peers = [m for m in peers if _can_give(m, eligibility.condition(m, state, now, longest_s))]
-    if state.full or not peers:
-        if state.full:
-            reason = "the server is full"
-        else:
-            reason = "no other worker has a warm optimizer"
+    peers = [m for m in peers if _can_give(m, eligibility.condition(m, state, now, longest_s), joiner)]
+    peer = max(peers, key=lambda m: (m.incarnation == joiner.state_from, m.steps, -m.incarnation), default=None)
+    reason = "no other worker has a warm optimizer" if peer is None else _obstacle(state, peer)
+    if peer is None or reason:
         yield Send(reason, PeerState(to=joiner.incarnation, incarnation=0, reason=reason), "state given")
         return
-    peer = max(peers, key=lambda m: (m.steps, -m.incarnation))
     joiner.state_from = peer.incarnation
     request = SendState(incarnation=peer.incarnation, to=joiner.incarnation)
     yield Send(f"{joiner.name} starts with the optimizer state of {peer.name}", request, "state asked")
 
 
-def _can_give(member: Member, condition: str) -> bool:
-    healthy = condition in ("live", "joining", "step too long for H")
-    return healthy and member.is_worker and member.steps >= WARM_STEPS
+def _can_give(member: Member, condition: str, joiner: Member) -> bool:
+    """A peer that was asked before it paused may be uploading its state."""
+    healthy = condition in ("live", "joining", "step too long for H", "waits for a merge")
+    may_be_uploading = condition == "evaluating" and member.incarnation == joiner.state_from
+    return (healthy or may_be_uploading) and member.is_worker and member.steps >= WARM_STEPS
+
+
+def _obstacle(state: State, peer: Member) -> str:
+    if state.full:
+        return "the server is full"
+    if state.lockstep is not None:
+        return "a snapshot has the optimizers' state"
+    size = max(1, sum(state.sizes))
+    updates = STATE_BYTES * size / encoded_bytes(state.spec.workers.codec, size)
+    is_too_slow = updates * links.known_update_s(state, peer.incarnation) > MAX_TRANSFER_S
+    return "the link is too slow for an optimizer's state" if is_too_slow else ""
 
 
 def offered(state: State, event: Received, request: StateOffer) -> Iterator[Instruction]:

@@ -1,4 +1,4 @@
-"""Requests and serves inner optimizer state for `--warm-start`, in the I/O thread.
+"""Requests and serves inner optimizer state for a warm start, in the I/O thread.
 
 The training thread checks `wanted` and `arrived` at step boundaries, and replies with `give` and `tried`. State is
 sent as one payload per fragment to bound memory use, and offered as a list of blob references.
@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -28,7 +29,8 @@ PATIENCE_S = 20.0  # for one try: a peer answers at a step boundary, and uploads
 SHARED_S = 30.0  # an upload is reused for other joiners for this long
 UPLOAD_S = 60.0  # upload timeout
 TTL_S = 180.0
-WAIT_S = 20.0  # maximum delay of a joiner's first step
+WAIT_S = 60.0  # maximum delay of a joiner's first step
+ASK_AGAIN_S = 1.0  # The host then says if the peer has stopped making steps.
 _LATE = 2  # a peer is skipped after this many timeouts
 
 Post = Callable[[messages.Message], Awaitable[None]]
@@ -105,10 +107,8 @@ class WarmStart:
         """Ask peers until a state is loaded or no candidate is left."""
         taken = False
         for _ in range(TRIES):
-            await self._post(messages.StateRequest(incarnation=self._incarnation, not_from=list(self._not_from)))
             try:
-                async with asyncio.timeout(PATIENCE_S):
-                    offer = await self._offers.get()
+                offer = await asyncio.wait_for(self._ask(), PATIENCE_S)
             except TimeoutError:
                 self._note_silence()
                 continue
@@ -124,6 +124,12 @@ class WarmStart:
         self.over = True
         self.discard_parts = not taken
         self._on_change()
+
+    async def _ask(self) -> messages.PeerState:
+        while True:
+            await self._post(messages.StateRequest(incarnation=self._incarnation, not_from=list(self._not_from)))
+            with suppress(TimeoutError):
+                return await asyncio.wait_for(self._offers.get(), ASK_AGAIN_S)
 
     def _note_silence(self) -> None:
         for peer in self._asked:

@@ -68,6 +68,17 @@ def test_neither_the_dead_nor_the_cold_are_asked(bench: Bench) -> None:
     assert told_one(msg.PeerState, ask(bench, "joiner", warm)).incarnation == 0, "the others are dead or cold"
 
 
+def test_a_joiner_that_asks_again_keeps_its_peer(bench: Bench) -> None:
+    first = told_one(msg.SendState, ask(bench, "joiner")).incarnation
+    train(bench, seconds=2.0, a=40, b=1)
+    assert told_one(msg.SendState, ask(bench, "joiner")).incarnation == first
+
+
+def test_no_state_is_sent_over_a_link_that_would_need_minutes(bench: Bench) -> None:
+    bench.send(bench.puppets["b"].heartbeat().model_copy(update={"transfer_s": 30.0}))
+    assert told_one(msg.PeerState, ask(bench, "joiner")).reason == "the link is too slow for an optimizer's state"
+
+
 def test_a_stuck_worker_is_not_asked(bench: Bench) -> None:
     bench.elapse(60.0)  # hearts beat, nobody makes a step
     assert told_one(msg.PeerState, ask(bench, "joiner")).incarnation == 0
