@@ -1,4 +1,4 @@
-"""Workers of an unchanged loop die, hang, come late or decide otherwise. `frontends/lockstep/` has that in lockstep."""
+"""Under local steps, the workers of an unchanged loop die, hang, come late or decide otherwise."""
 
 import asyncio
 import os
