@@ -101,7 +101,7 @@ EXAMPLES = {
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
 STRETCHES = {
-    ("trl-sft", 1000, 4): 2.5,
+    ("trl-sft", 1000, 4): 3.5,
     ("trl-sft", 100, 3): 1.25,
     ("trl-sft", 100, 4): 2.5,
     ("trl-sft", 100, 8): 5.0,
