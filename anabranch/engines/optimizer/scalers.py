@@ -8,6 +8,7 @@ from functools import wraps
 from typing import Any
 
 import torch
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from anabranch.workers.common.patching import replace
 
@@ -46,7 +47,7 @@ class HiddenScalers:
         for scaler, state in zip(self._scalers, self._states, strict=False):
             # A loop without a loader may get a snapshot between scaling a loss and its backward pass.
             scales = () if scaler._scale is None else (scaler._scale,)
-            with torch.autograd._unsafe_preserve_version_counter(scales):
+            with _unsafe_preserve_version_counter(scales):
                 scaler.load_state_dict(state)
 
     def preserved(self) -> Callable[[], None]:
