@@ -75,7 +75,8 @@ def test_a_joiner_that_asks_again_keeps_its_peer(bench: Bench) -> None:
 
 
 def test_no_state_is_sent_over_a_link_that_would_need_minutes(bench: Bench) -> None:
-    bench.send(bench.puppets["b"].heartbeat().model_copy(update={"transfer_s": 30.0}))
+    bench.puppets["b"].extra["transfer_s"] = 30.0
+    train(bench, seconds=1.0, a=2, b=4)
     assert told_one(msg.PeerState, ask(bench, "joiner")).reason == "the link is too slow for an optimizer's state"
 
 
