@@ -44,12 +44,13 @@ class Result:
 class Fleet:
     """A host and its workers, which end when `stack` closes. All run the script with the same `options`."""
 
-    def __init__(self, folder, stack, script="script", settings=(), loss="", **options):
+    def __init__(self, folder, stack, script="script", settings=(), declared_loss="", **options):
+        """`declared_loss` is the launches' `--loss`."""
         self.folder = folder
         self._stack = stack
         self._script = script
         self._settings = settings
-        self._loss = loss
+        self._loss = declared_loss
         self._options = options
         self.processes = {}
         self.start("alone", is_alone=True)

@@ -13,7 +13,8 @@ EQUAL = {"example_s": 0.0004}
 @pytest.fixture
 def loop_of(fleet_of):
     """An epoch has 20 batches, of which the last is short."""
-    return partial(fleet_of, script="loop_script", loss="mean", loop="logs", batch=64, accumulation=1, examples=1250)
+    options = {"loop": "logs", "batch": 64, "accumulation": 1, "examples": 1250}
+    return partial(fleet_of, script="loop_script", declared_loss="mean", **options)
 
 
 def test_unequal_workers_slice_each_batch_and_log_its_whole_loss(loop_of):
@@ -32,7 +33,7 @@ def test_unequal_workers_slice_each_batch_and_log_its_whole_loss(loop_of):
 
 @pytest.mark.parametrize(
     "options",
-    [{"loaders": 2, "rebuilds": True}, {"loss": "sum", "reduction": "sum"}, {"loop": "accelerate"}],
+    [{"loaders": 2, "rebuilds": True}, {"declared_loss": "sum", "reduction": "sum"}, {"loop": "accelerate"}],
     ids=lambda options: ", ".join(f"{name}={value}" for name, value in options.items()),
 )
 def test_each_example_counts_once(loop_of, options):

@@ -235,6 +235,10 @@ def test_a_false_declaration_is_never_confirmed_and_neither_is_a_loss_without_a_
     assert check_of("mean", lambda size, draw: 0.0, 0) is DeclarationVerdict.UNSURE
 
 
+def test_a_loss_that_is_not_finite_only_on_slices_contradicts_the_declaration():
+    assert check_of("mean", lambda size, draw: 1.0 if size == 64 else math.nan, 0) is DeclarationVerdict.NEITHER
+
+
 SCHEDULES = {
     "warm-up": lambda steps: 1e-3 * steps / 100,
     "cosine": lambda steps: 1e-3 * (1 + math.cos(math.pi * steps / 1000)),

@@ -67,7 +67,9 @@ class LossCheck:
         if is_sliced == [False, True, False]:
             before, between, after = (float(loss) for _, loss in self._recent)
             is_comparable = batches[0].whole == batches[1].whole == batches[2].whole
-            if is_comparable and before * after > 0 and math.isfinite(before * between * after):
+            if math.isfinite(before * after) and not math.isfinite(between):  # as is the mean of no terms
+                self.verdict = DeclarationVerdict.NEITHER
+            elif is_comparable and 0 < before * after < math.inf:
                 usual = math.copysign(math.sqrt(before * after), before)
                 exponent = (1 - between / usual) / (1 - batches[1].size / batches[1].whole)
                 self._deviations.append(exponent - EXPONENTS[self._declared])
