@@ -109,7 +109,8 @@ def test_error_feedback_gets_the_same_bits_from_both_kernels(codec, scale, use_c
     def results():
         residual = np.zeros(SIZE + -SIZE % SHARING, np.uint16)
         payloads = [bytes(quantize([noise(seed, scale)], residual, INTEGER_BITS[codec])) for seed in range(3)]
-        assert payloads[0] == encode(codec, noise(0, scale))
+        first_code = 2 * residual.size // SHARING if codec == "int4" else 0  # Its scales are lowered.
+        assert payloads[0][first_code:] == encode(codec, noise(0, scale))[first_code:]
         total = add_gradients([(codec, memoryview(one)) for one in payloads], residual.size, None).payload
         decoded = decode(codec, total, residual.size)
         return [hash(bytes(data)) for data in (*payloads, residual, total, decoded)]

@@ -105,8 +105,11 @@ class Gradients:
         """Say for each parameter whether its gradient is `ABSENT`, `DENSE` or `SPARSE`."""
         return bytes(_kind_of(parameter.grad) for parameter in self.parameters)
 
+    def _first(self, index: int) -> torch.nn.Parameter:
+        return self.parameters[self._fragments[index][0].parameter]
+
     def _device(self, index: int) -> torch.device:
-        return self.parameters[self._fragments[index][0].parameter].device
+        return self._first(index).device
 
     # --- sending ------------------------------------------------------------------------------------------
 
@@ -127,7 +130,7 @@ class Gradients:
             self._residuals[index] = torch.zeros(size, dtype=torch.bfloat16, device="cpu")
         residual = self._residuals[index]
         device = self._device(index)
-        if device.type == "cpu":
+        if self._first(index).is_cpu:
             segments = [segment for segment in self._fragments[index] if segment.parameter != _PADDING]
             pieces = (piece.detach().float().contiguous() for piece in self._pieces(segments, device))
             scaled = (piece.numpy() if factor == 1 else piece.mul(factor).numpy() for piece in pieces)
@@ -136,6 +139,7 @@ class Gradients:
         whole = slice(0, size)
         quantized = Quantized(values.new_empty(linear_bytes(size, bits), dtype=torch.uint8), size, bits)
         quantized.write(whole, values.clone())
+        quantized.hold_back()
         # An overflow must not spoil the steps after the one that the gradient scaler skips.
         residual.copy_(values.sub_(quantized.read(whole)).nan_to_num_(0.0, 0.0, 0.0).bfloat16())
         return quantized.raw.cpu().numpy().data

@@ -15,6 +15,8 @@ import numba
 import numpy as np
 from numpy import float32, int32, uint8, uint16, uint32
 
+from anabranch.merge.kernels.plain import HELD_BACK, LEAST_KEPT
+
 Array = Any  # numba's scalar types do not match numpy's annotations
 Kernel = Callable[..., Any]
 
@@ -121,6 +123,17 @@ def _encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
 
 
 @_inlined
+def _hold_back(levels: Array, scales: Array) -> None:
+    for group in range(len(scales)):
+        total = int32(0)
+        for i in range(levels.shape[1]):  # The compiler vectorizes only a sum of integers.
+            total = int32(total + int32(abs(levels[group, i])))
+        mean = float32(total) / float32(GROUP)
+        square = mean * mean
+        scales[group] = _narrow(_widen(scales[group]) * max(float32(1) - HELD_BACK / (square * square), LEAST_KEPT))
+
+
+@_inlined
 def _is_not_finite(value: Array) -> Array:
     return uint32(float32(value).view(uint32) & uint32(0x7F800000)) == uint32(0x7F800000)
 
@@ -169,6 +182,8 @@ def encode_with_feedback(values: Array, errors: Array, scales: Array, codes: Arr
         for i in range(len(given)):
             flat[i] = given[i] + _widen(carried[i])
         _encode(wanted, steps, codes[groups], levels)
+        if not _is_wide(codes):
+            _hold_back(levels, steps)
         for group in range(len(steps)):
             step = _widen(steps[group])
             for i in range(levels.shape[1]):

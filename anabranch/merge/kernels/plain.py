@@ -14,6 +14,9 @@ Halves = NDArray[np.uint16]
 Codes = NDArray[np.uint8]
 
 _SMALLEST = np.float32(2.0**-126)  # the smallest scale, whose inverse is still finite
+# See `_hold_back`. A group whose levels have the mean magnitude m keeps 1 − HELD_BACK / m⁴ of its scale.
+HELD_BACK = np.float32(0.25)
+LEAST_KEPT = np.float32(0.9)
 #: The two values in a byte. As one complex number they are looked up at once.
 _PAIRS = (((np.arange(256) & 15) - 8) + 1j * ((np.arange(256) >> 4) - 8)).astype(np.complex64)
 
@@ -69,15 +72,31 @@ def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> No
 def encode_with_feedback(values: Float32, errors: Halves, scales: Halves, codes: Codes) -> None:
     """Encode `values` plus the last rounding `errors` as `encode` does, and replace those by the new ones.
 
-    An error that is not finite becomes 0, so that an overflow spoils no later vector.
+    With int4, the new errors include what `_hold_back` leaves for the next vector. An error that is not finite
+    becomes 0, so that an overflow spoils no later vector.
     """
     wanted, levels = (scratch(np.float32, values.size, name).reshape(values.shape) for name in ("gaps", "codes"))
     np.add(values, widened(errors, wanted), out=wanted)
     encode(wanted, scales, codes, levels)
+    if codes.shape != values.shape:
+        _hold_back(levels, scales)
     levels *= widened(scales)[:, None]
     wanted -= levels
     wanted[~np.isfinite(wanted)] = 0
     narrow(wanted, errors)
+
+
+def _hold_back(levels: Float32, scales: Halves) -> None:
+    """Lower each int4 scale by a few percent, so that the gradients keep their mean square despite the rounding.
+
+    The rounding's noise would enter Adam's second moment, and shorten its steps by up to a tenth. A share of each
+    gradient that comes one step later lowers that moment again, and leaves the sum of the steps' gradients as it is.
+    Normally distributed values have a mean level of 2.15, and need 1.2 %. Where a few values dominate a group, the
+    others have more noise. docs/design/quality.md has the evidence for the fourth power.
+    """
+    mean = np.abs(levels).mean(axis=1)
+    square = mean * mean
+    narrow(widened(scales) * np.fmax(1 - HELD_BACK / (square * square), LEAST_KEPT), scales)
 
 
 @np.errstate(all="ignore")

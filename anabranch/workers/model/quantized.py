@@ -6,6 +6,7 @@ import torch
 
 from anabranch.merge.codecs import SHARING, linear_bytes
 from anabranch.merge.kernels import kernels_for
+from anabranch.merge.kernels.plain import HELD_BACK, LEAST_KEPT
 
 
 class Quantized:
@@ -44,6 +45,18 @@ class Quantized:
             values.add_(8)
             codes.copy_(torch.add(values[:, 0::2], values[:, 1::2], alpha=16).to(torch.uint8))
         scales.copy_(rounded)
+
+    def hold_back(self) -> None:
+        """Lower the scales of an int4 gradient, as the kernel `encode_with_feedback` does."""
+        if self._bits != 4:
+            return
+        low, high = ((nibbles.to(torch.int8) - 8).abs_() for nibbles in (self._codes & 15, self._codes >> 4))
+        mean = low.add_(high).sum(dim=1, keepdim=True, dtype=torch.float32) / SHARING
+        held = torch.full_like(mean, float(HELD_BACK)) / mean.square().square()
+        lowered = _widened(self._scales) * (1 - held).clamp_(min=float(LEAST_KEPT))
+        # A GPU may set all bits of a NaN, which would then round up to zero.
+        bits = lowered.view(torch.int32).clamp_(max=0x7FC00000)
+        self._scales.copy_((bits[:, 0] + 0x8000) >> 16)
 
     def read(self, span: slice, device: torch.device | None = None) -> torch.Tensor:
         """Decode into a new float32 vector, by default on the payload's device."""

@@ -78,6 +78,23 @@ def test_rounding_errors_do_not_add_up(codec):
     assert errors[-1] < 1.5 * errors[0]
 
 
+@pytest.mark.parametrize("spread", [0.0, 0.3, 0.6])
+@pytest.mark.parametrize("is_cpu", [True, False])
+def test_four_bits_keep_the_length_of_adams_steps(spread, is_cpu, monkeypatch):
+    """The elements' usual sizes differ by this `spread` of their logarithms."""
+    torch.manual_seed(0)
+    exchange = Exchange()
+    sizes = (spread * torch.randn(SHAPES[1])).exp()
+    monkeypatch.setattr(torch.Tensor, "is_cpu", is_cpu)
+    wanted, found = [], []
+    for _ in range(100):
+        exchange.draw()
+        wanted.append(sum(worker.parameters[1].grad.mul_(sizes) for worker in exchange.workers))
+        found.append(exchange.run("int4")[1])
+    lengths = torch.stack(wanted).norm(dim=0) / torch.stack(found).norm(dim=0)
+    assert lengths.mean() == pytest.approx(1, abs=0.025)  # Plain rounding gives 0.86 at the largest spread.
+
+
 @pytest.mark.parametrize(("codec", "most"), [("fp32", 0.02), ("int8", 0.1)])
 def test_a_more_precise_codec_delivers_the_rounding_errors_that_are_left(codec, most):
     torch.manual_seed(0)
