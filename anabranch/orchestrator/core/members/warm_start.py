@@ -18,17 +18,22 @@ from anabranch.queue.protocol.messages import PeerState, SendState, StateOffer, 
 WARM_STEPS = 20  # steps after which a peer's optimizer moments are useful
 STATE_BYTES = 8  # for each parameter, with the two moments of Adam
 MAX_TRANSFER_S = 30.0  # for each of two links. A joiner waits no longer, and the peer's updates would be held up.
+PAUSED_PEER_S = 10.0  # For so long after it has joined, a worker waits for a peer that saves or loads its data.
 
 
 def asked(state: State, event: Received, message: StateRequest, now: float) -> Iterator[Instruction]:
-    """Ask the peer that has made the most steps, if there is one."""
+    """Ask the peer that has made the most steps. If all are paused, leave the joiner to ask again for a while."""
     yield Consume("optimizer state request read", event.sender, (event.entry,))
     joiner = yield from outcomes.speaker(state, message.incarnation, event.sender)
     if joiner is None or not joiner.is_worker or not joiner.live:
         return
-    peers = [m for m in state.members.values() if m is not joiner and m.incarnation not in message.not_from]
+    others = [m for m in state.members.values() if m is not joiner and m.incarnation not in message.not_from]
+    warm = [m for m in others if m.live and m.is_worker and m.steps >= WARM_STEPS]
     longest_s = eligibility.longest_step_s(state, now)
-    peers = [m for m in peers if _can_give(m, eligibility.condition(m, state, now, longest_s), joiner)]
+    peers = [m for m in warm if _can_give(m, eligibility.condition(m, state, now, longest_s), joiner)]
+    may_still_come = any(not _obstacle(state, m) for m in warm) and now - joiner.joined_at < PAUSED_PEER_S
+    if not peers and may_still_come:
+        return
     peer = max(peers, key=lambda m: (m.incarnation == joiner.state_from, m.steps, -m.incarnation), default=None)
     reason = "no other worker has a warm optimizer" if peer is None else _obstacle(state, peer)
     if peer is None or reason:
@@ -43,7 +48,7 @@ def _can_give(member: Member, condition: str, joiner: Member) -> bool:
     """A peer that was asked before it paused may be uploading its state."""
     healthy = condition in ("live", "joining", "step too long for H", "waits for a merge")
     may_be_uploading = condition == "evaluating" and member.incarnation == joiner.state_from
-    return (healthy or may_be_uploading) and member.is_worker and member.steps >= WARM_STEPS
+    return healthy or may_be_uploading
 
 
 def _obstacle(state: State, peer: Member) -> str:

@@ -85,6 +85,16 @@ def test_a_stuck_worker_is_not_asked(bench: Bench) -> None:
     assert told_one(msg.PeerState, ask(bench, "joiner")).incarnation == 0
 
 
+def test_a_new_joiner_waits_a_moment_for_a_peer_that_stands_still(bench: Bench) -> None:
+    bench.elapse(60.0)
+    bench.worker("new")
+    said = ask(bench, "new")
+    assert not told(msg.PeerState, said)
+    assert not told(msg.SendState, said)
+    train(bench, seconds=1.0, a=2)
+    assert told_one(msg.SendState, ask(bench, "new")).incarnation == bench.puppets["a"].incarnation
+
+
 def test_a_full_server_gets_no_more_payloads(bench: Bench) -> None:
     bench.send(ev.MemorySeen(0.9))
     assert "full" in told_one(msg.PeerState, ask(bench, "joiner")).reason
