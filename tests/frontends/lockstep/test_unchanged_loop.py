@@ -1,5 +1,6 @@
 """In lockstep, the workers of an unchanged loop that accumulates batches end with the weights of the script alone."""
 
+import json
 import random
 import signal
 import time
@@ -151,11 +152,10 @@ def test_under_local_steps_a_joiner_gets_the_optimizer_and_the_scaler_too(loop_o
     fleet.start("first", cues={str(step): "dawdle late" for step in range(25, 160)} | {"30": "mark"})
     fleet.await_mark("first")
     fleet.start("late", cues={str(step): "mark" for step in range(160)})
-    late = fleet.result("late")
-    [remembered] = late.logged("remembered").values()
-    assert remembered > 25
-    [scale] = late.logged("scale").values()
-    assert scale > 2**17  # A new scaler has 2**16, and doubles that only after seven steps.
+    fleet.await_mark("late")  # The first worker then hurries, and may end the job before this one has followed.
+    first_step = json.loads((fleet.folder / "late/log.jsonl").read_text())
+    assert first_step["remembered"] > 25
+    assert first_step["scale"] > 2**17  # A new scaler has 2**16, and doubles that only after seven steps.
 
 
 def test_the_job_changes_to_local_steps(loop_of):
