@@ -51,9 +51,10 @@ def find_copies(
         found = []
         covered: set[int] = set()
         for original in originals:
-            shapes = _shapes(original)
-            for module in modules():
-                if type(module) is type(original) and _shapes(module) == shapes:
+            alike = [module for module in modules() if type(module) is type(original) and module is not original]
+            shapes = _shapes(original) if alike else []
+            for module in alike:
+                if _shapes(module) == shapes:
                     copy = ModelCopy(module, original, synchronized)
                     if not covered.issuperset(map(id, copy.tensors())):
                         covered.update(map(id, copy.tensors()))
