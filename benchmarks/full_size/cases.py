@@ -82,6 +82,7 @@ _UNEQUAL = (1.0, 0.6, 0.3)
 #: The launches of `all` by job, Mbit/s and the workers' speeds, each with its least speed-up.
 TARGETS = {
     ("trl-sft", 1000, _FOUR): 3.4,
+    ("trl-sft", 1000, _UNEQUAL): 1.52,
     ("trl-sft", 100, _FOUR): 3.5,
     ("trl-sft", 100, _UNEQUAL): 1.7,
     ("trl-sft", 100, _EIGHT): 6.0,
@@ -101,6 +102,7 @@ EXAMPLES = {
 
 #: These launches would otherwise keep two Xeon cores too busy. They are given by job, Mbit/s and number of workers.
 STRETCHES = {
+    ("trl-sft", 1000, 3): 1.25,
     ("trl-sft", 1000, 4): 3.5,
     ("trl-sft", 100, 3): 1.25,
     ("trl-sft", 100, 4): 2.5,
