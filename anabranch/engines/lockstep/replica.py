@@ -96,6 +96,7 @@ class Replica:
         self._loaded: StepSnapshot | None = None  # the last one that it has taken whole
         self._tried = 0  # the deal for which it has last tried that
         self._answered = 0  # the last deal that it has trained for, or published for
+        self._expected = 0  # the last deal whose snapshot it has expected to have its own weights
         self._lost_sum = 0  # the lineage whose sum the server no longer had
         self._announced: tuple[Ready | None, float] = (None, 0.0)
         self._stranded_since: float | None = None
@@ -240,6 +241,10 @@ class Replica:
             self._load(deal)
         if self.lineage != deal.lineage:
             return False
+        is_last_snapshot = deal.publisher and not deal.needs_optimizers
+        if is_last_snapshot and self._expected != deal.number:
+            self._expected = deal.number
+            self._snapshots.expect_own_weights()
         if deal.publisher == me and deal.number != self._answered:
             self._answered = deal.number
             self._snapshots.publish(deal, is_pause=is_pause)

@@ -61,6 +61,12 @@ class Snapshots:
                 )
             )
 
+    def expect_own_weights(self) -> None:
+        """Let this worker's weights stand in for the download of the coming snapshot, if they prove to be equal."""
+        incarnation = self._controls.membership.incarnation()
+        for fragment in self._layout.fragments:
+            incarnation.expect_version(fragment.index, self._store.initial(fragment.index))
+
     def _upload_weights(self) -> Claim | None:
         """Only one fragment at a time takes memory."""
         claims = []

@@ -24,7 +24,7 @@ from anabranch.workers.member.state_reader import StateReader
 from anabranch.workers.member.updates.ledger import Ledger
 from anabranch.workers.member.updates.outbox import Outbox
 from anabranch.workers.member.updates.transfers import Transfers
-from anabranch.workers.member.versions.adoption import ParameterStore, adoption_of
+from anabranch.workers.member.versions.adoption import Float32, ParameterStore, adoption_of
 from anabranch.workers.member.versions.downloads import Fetcher
 from anabranch.workers.member.versions.initial_model import InitialUpload
 from anabranch.workers.member.versions.initialization import Initialization
@@ -377,6 +377,10 @@ class Incarnation:
 
     def fetch_missed(self) -> None:
         self._fetcher.fetch_wanted()
+
+    def expect_version(self, fragment: int, theta: Float32) -> None:
+        """Note weights that the fragment's next version should have, which may spare its download. Thread-safe."""
+        self._fetcher.expected[fragment] = theta
 
     # --- leaving ------------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ MAX_SNAPSHOT_INTERVAL_S = 300.0  # but no more than this, unless the snapshots w
 SNAPSHOT_BYTES = 12  # for each parameter, with the two moments of Adam
 FIRST_CODEC_CHOICE = 3  # The codec is chosen for new replicas, after so many steps, since the first ones are slow,
 CODEC_INTERVAL = 16  # and again after every so many.
+FAST_LINK_SHARE = 0.5  # A link counts as fast if it has this share of the best replica's rate.
 LEAST_INTERVAL_FACTOR = 4.0  # Even snapshots for joiners leave the training so many times their duration.
 
 
@@ -98,7 +99,7 @@ def _needs_snapshot(state: State, lockstep: Lockstep, now: float) -> bool:
         return True
     if replicas.joiners(state, lockstep, now):
         return passed_s >= LEAST_INTERVAL_FACTOR * exchange.publishing_s
-    rate = exchange.upload_rates.get(lockstep.deal.replicas[0])
+    rate = exchange.upload_rates.get(_publisher(state, lockstep))
     snapshot_s = exchange.publishing_s or (SNAPSHOT_BYTES * exchange.elements / rate if rate else 0.0)
     return passed_s >= snapshot_interval_s(snapshot_s) and not lockstep.has_current_snapshot
 
@@ -110,9 +111,20 @@ def snapshot_interval_s(snapshot_s: float) -> float:
 
 
 def _publisher(state: State, lockstep: Lockstep) -> int:
-    """Choose the replica with the largest part, whose layers have counted the most batches."""
+    """Choose a replica that trains and has a fast link, like one on the host's machine, since all wait for its upload.
+
+    Among those, the one with the largest part has layers that have counted the most batches.
+    """
     deal = lockstep.deal
-    return max(deal.replicas, key=lambda number: (number not in deal.loaders, state.exchange.parts.get(number, 0)))
+    parts = state.exchange.parts
+    rates = {number: state.exchange.upload_rates.get(number, 0.0) for number in deal.replicas}
+    fast_rate = FAST_LINK_SHARE * max(rates.values())
+
+    def rank(number: int) -> tuple[bool, bool, bool, int]:
+        part = parts.get(number, 0)
+        return number not in deal.loaders, part > 0, rates[number] >= fast_rate, part
+
+    return max(deal.replicas, key=rank)
 
 
 def _divide(state: State, job: JobState, lockstep: Lockstep) -> None:

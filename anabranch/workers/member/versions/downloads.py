@@ -1,7 +1,8 @@
 """Downloads new versions, one at a time per fragment, skipping to the newest.
 
 A worker that holds an earlier version fetches the differences, unless one is missing or the full version is smaller.
-A joiner that has the run's pretrained weights fetches only the chunks of version 0 that differ from its own.
+A joiner that has the run's pretrained weights fetches only the chunks of version 0 that differ from its own, and a
+replica does the same with the last snapshot of a job in lockstep.
 A worker that joins again after a short outage still holds its versions.
 """
 
@@ -60,6 +61,7 @@ class Fetcher:
     deferred: bool = False
     downloading: int | None = None  # the fragment that is fetched now
     announced: dict[int, int] = field(default_factory=dict, init=False)  # the newest version of each fragment
+    expected: dict[int, Float32] = field(default_factory=dict, init=False)  # what each one's next version may be
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
     # The recent versions that have a difference, oldest first.
     _with_difference: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
@@ -196,9 +198,11 @@ class Fetcher:
         self.deliver(version)
 
     async def _own_version(self, fragment: int, record: FragmentRecord, codec: Codec) -> memoryview | None:
-        """Encode the joiner's weights as the run encodes version 0. Later versions differ in nearly every chunk."""
+        """Encode the `expected` weights, or a joiner's for version 0. Other versions differ in nearly every chunk."""
         own = self.own
-        if own is None or record.version > 0 or fragment in self._fetched_once:
+        if fragment in self.expected:
+            own = self.expected.pop
+        elif own is None or record.version > 0 or fragment in self._fetched_once:
             return None
         exact = self.fragments[fragment].exact
         async with self._encoding:  # A sharded model may not fit on one host in float32.

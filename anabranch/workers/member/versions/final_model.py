@@ -3,6 +3,7 @@
 During training a worker holds rounded global weights plus its own unmerged work. The server also stores the rounding
 remainder (`merge/version_parts.py`), so the float32 weights can be restored. A worker that has the rounded
 weights (`leftovers.py`) downloads only that remainder, and only as far as their last difference does not imply it.
+A replica of a job in lockstep has the exact weights, and downloads nothing.
 The reader only reads, and uses its own connections: a failure here cannot cost a contribution.
 """
 
@@ -168,12 +169,15 @@ async def fetch_fragment(
     while True:
         stored: list[Any] = await connection.redis.hmget(keys.state, fields)
         head = read_record(FragmentHead, stored[0], keys.run)
+        rest = None if stored[1] is None else unpack_claim(stored[1])
+        claims = [head.claim] if rest is None else [head.claim, rest]
+        if leftovers is not None and (own := leftovers.exact(fragment, claims)) is not None:
+            return own
         try:
-            if stored[1] is None:
+            if rest is None:
                 return decode(
                     codec_named(head.claim.codec), await connection.blobs.get(head.claim, 4 * size), size, exact
                 )
-            rest = unpack_claim(stored[1])
             return await _from_halves(fragment, head, rest, connection, leftovers)
         except BlobMissing:
             if await connection.redis.hmget(keys.state, fields) == stored:  # otherwise a newer version replaced it

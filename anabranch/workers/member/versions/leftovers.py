@@ -1,17 +1,21 @@
-"""The rounded global weights that a worker still holds after training, from which the final model follows."""
+"""The global weights that a worker still holds after training, from which the final model follows."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Fragment
-from anabranch.queue.protocol.messages import FragmentHead, Merged
+from anabranch.merge.version_parts import first_copy, stored_parts
+from anabranch.queue.payloads.blobs import digest_of
+from anabranch.queue.protocol.messages import Claim, FragmentHead, Merged
 from anabranch.queue.protocol.records import FragmentRecord
 from anabranch.workers.member.broadcast import Broadcast
 from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.member.versions.differences import HeldVersion
 from anabranch.workers.member.versions.downloads import Fetcher
 
@@ -20,15 +24,25 @@ POLL_S = 0.01
 
 @dataclass(eq=False, repr=False)
 class Leftovers:
-    """The rounded global weights that a worker still holds after training, which shorten its last download.
+    """The global weights that a worker still holds after training, which shorten its last download.
 
-    It changes nothing in the `fetcher`, which may still be running in the I/O thread.
+    It only takes the expected weights from the `fetcher`, which may still be running in the I/O thread.
     """
 
     fetcher: Fetcher
     broadcast: Broadcast  # continues where the worker stopped reading: its last merges follow its departure
     _later: list[Merged] = field(default_factory=list, init=False)
     _reading: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)  # Fragments share the broadcast.
+
+    def exact(self, fragment: Fragment, claims: Sequence[Claim]) -> Float32 | None:
+        """Return the weights that the worker has expected, if the run has stored exactly those in these payloads."""
+        theta = self.fetcher.expected.pop(fragment.index, None)
+        if theta is None:
+            return None
+        copy = first_copy(fragment, theta)
+        parts = stored_parts(theta, None, fragment.exact, halved=len(claims) > 1, worker_weights=copy).values()
+        pairs = zip(parts, claims, strict=False)
+        return theta if all(digest_of(data, claim.chunk_bytes) == claim.digest for (_, data), claim in pairs) else None
 
     async def rounded(self, fragment: Fragment, head: FragmentHead, connection: RunConnection) -> HeldVersion | None:
         """Return the verified content of `head.claim`, or None if it has to be downloaded."""

@@ -199,6 +199,14 @@ def test_any_other_difference_leaves_one_replica(difference, words):
     fleet.finish()
 
 
+def test_the_replica_with_a_much_faster_link_publishes_although_its_part_is_smaller():
+    fleet = LockstepFleet()
+    fleet.add("far", item_s=0.02, upload_rate=1e7)
+    near = fleet.add("near", upload_rate=1e9)
+    fleet.finish()
+    assert [deal.publisher for deal in told(msg.Deal, fleet.log) if deal.publisher][-1] == near.number
+
+
 def test_a_replica_without_a_part_does_not_publish():
     fleet = LockstepFleet()
     fleet.add("slow", grain=8)

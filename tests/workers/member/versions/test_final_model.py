@@ -8,6 +8,7 @@ import pytest
 
 import anabranch
 from anabranch.admin.operate import obeyed
+from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.versions import final_model
 from tests.support.harness import bench
@@ -23,6 +24,28 @@ async def test_it_is_the_exact_global_model_with_the_last_contributions(run_url,
         await asyncio.to_thread(session.close)
         await run.reach(1)
         assert equal(parameters(model), run_model(run))
+
+
+@pytest.mark.parametrize("broadcast", ["int4", "bf16", "fp32"])
+@pytest.mark.parametrize("error", [0.0, 1e-6])
+async def test_expected_weights_spare_the_download_only_if_they_are_exact(
+    run_url, run_name, monkeypatch, broadcast, error
+):
+    model, downloads = tiny(), []
+    get = RedisBlobs.get
+
+    def noted_get(blobs, claim, *limits):
+        downloads.append(claim)
+        return get(blobs, claim, *limits)
+
+    spec = spec_of(run_name, workers={"broadcast": broadcast})
+    async with bench(run_url, spec) as run, joined(run, "w", model) as session:
+        for index, version in enumerate(run.synchronizer.global_model.versions):
+            session._membership.incarnation().expect_version(index, version.theta * (1 + error))
+        monkeypatch.setattr(RedisBlobs, "get", noted_get)
+        await asyncio.to_thread(session.close)
+        assert equal(parameters(model), run_model(run))
+    assert bool(downloads) == bool(error)
 
 
 @pytest.mark.parametrize(("small_elements", "most_at_once"), [(1 << 22, 2), (1, 1)], ids=["small", "large"])
