@@ -64,6 +64,11 @@ class LossTrial:
     is_known_flat: bool = False
     may_leave_traces: bool = False
 
+    def captured_values(self) -> CapturedValues:
+        """Collect the script's objects that its loss may change."""
+        roots = {"the model": self.model, "the loader": self.loader, **self.holds}
+        return CapturedValues(roots, [self.loader.dataset, *self.model.parameters()])
+
 
 class MustStayWhole(Exception):
     """Says why a batch must not be divided among workers. It `is_proven` unless the loss only could not be tried."""
@@ -104,8 +109,7 @@ class LossComparison:
         self._trial = trial
         self.confirmed_loss = confirmed_loss
         self._seeks_memory = not confirmed_loss  # Only the first loss of a job is tried for that.
-        roots = {"the model": trial.model, "the loader": trial.loader, **trial.holds}
-        self._captured = CapturedValues(roots, [trial.loader.dataset, *trial.model.parameters()])
+        self._captured = trial.captured_values()
         self._is_undone = can_probe(trial.model, self._captured)
         if not self._is_undone and not trial.may_leave_traces:
             raise MustStayWhole("trying its loss could change the model or the script's state")

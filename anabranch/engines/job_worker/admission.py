@@ -29,6 +29,7 @@ from anabranch.hook.options import launched
 from anabranch.identity.script import Script
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.spec import RunSpec
+from anabranch.trials.counters import counter_in
 from anabranch.trials.dataset_reads import is_stateful
 from anabranch.trials.independence import LossTrial
 from anabranch.workers.common.notes import rank_and_size, show
@@ -218,6 +219,13 @@ class Admission:
         return choose_splitting(
             self.source, self._own_recipe.batch, model, setting, divisible, whole_steps=script.whole_steps
         )
+
+    def find_counter(self) -> str:
+        """Name a counter of the script's calls on which its loss depends, or return "". A site makes all calls."""
+        trial = self._script.divisible
+        if not isinstance(trial, LossTrial) or not isinstance(self.source, DatasetSource) or self._script.own_data:
+            return ""
+        return counter_in(trial, self.source.order.first(self.source.micro))
 
     def _on_rank_0(self, work: Callable[[], Any]) -> Any:
         return self._session._on_rank_0(lambda _: work())

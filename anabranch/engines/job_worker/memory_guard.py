@@ -1,4 +1,4 @@
-"""Keeps a script that carries a recurrent state from one batch to the next on a single worker.
+"""Keeps a script that carries a recurrent state or a counter from one batch to the next on a single worker.
 
 Several workers would each get only some of the batches, and so continue states that belong to other ones.
 """
@@ -58,17 +58,19 @@ def _may_carry_state(worker: GuardedWorker) -> bool:
     return not isinstance(sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler)
 
 
-def _claim_job(worker: GuardedWorker, name: str, where: str = "") -> None:
-    """Stop this worker, unless it is the first to call this or the only one. `where` names the state."""
-    brief_run.note(
-        obstacle=f"carries a recurrent state{where} from one batch to the next",
-        remedy="start each batch from an empty state",
-    )
+def _claim_for_memory(worker: GuardedWorker, name: str, where: str = "") -> None:
+    """`where` names the state."""
+    obstacle = f"carries a recurrent state{where} from one batch to the next"
+    _claim_job(worker, name, obstacle, "start each batch from an empty state")
+
+
+def _claim_job(worker: GuardedWorker, name: str, obstacle: str, remedy: str) -> None:
+    """Stop this worker, unless it is the first to call this or the only one."""
+    brief_run.note(obstacle=obstacle, remedy=remedy)
     if worker.agree(FACT, name) != name and worker.has_other_workers():
         refuse(
-            f"the script carries a recurrent state{where} from one batch to the next, which needs consecutive "
-            "batches, so the job continues on one worker. Launch it on one machine only. To share it, make the "
-            "batches independent: start each from an empty state"
+            f"the script {obstacle}, which needs consecutive batches, so the job continues on one worker. Launch it "
+            f"on one machine only. To share it, make the batches independent: {remedy}"
         )
 
 
@@ -78,27 +80,45 @@ class MemoryGuard:
     def __init__(self, worker: GuardedWorker, model: torch.nn.Module, name: str, stack: ExitStack) -> None:
         self._worker = worker
         self._name = name
+        self._counter = ""
+        self._has_stepped = False
         holds = worker.script.holds
         self._search = MemorySearch(holds.get("the module", model), holds.get("the trainer"), stack)
         may_carry = _may_carry_state(worker)
         # The override also helps a script that cannot run without compilation.
         self._is_searching = may_carry and not worker.on_rank_0(lambda: allows_differences(False))
         if may_carry and worker.known(FACT) is not None:
-            _claim_job(worker, name)
+            _claim_for_memory(worker, name)
+
+    def note_counter(self, counter: str, *, is_first_step: bool) -> None:
+        """The script's loss depends on this attribute, which counts its calls. All counters begin equal."""
+        if not self._worker.on_rank_0(lambda: allows_differences(False)):
+            self._counter = counter
+        if not is_first_step:
+            self._claim_for_counter()
+
+    def _claim_for_counter(self) -> None:
+        if counter := self._counter:
+            self._counter = ""
+            obstacle = f"has a loss that depends on `{counter}`, a count of its calls"
+            _claim_job(self._worker, self._name, obstacle, "compute that value from the trainer's `global_step`")
 
     def begin_step(self, batches: list[Any]) -> None:
+        self._has_stepped = True
         if self._is_searching and self._search.begin_step(batches):
             self._worker.discard_step_time()
 
     def end_step(self) -> None:
         """Call this as late as possible, since a script may store its memory after the optimizer's step."""
         self.stop_tracing()
+        if self._has_stepped:
+            self._claim_for_counter()
         if self._is_searching and self._search.has_compared:
             memories = self._worker.on_rank_0(lambda: self._search.memories)
             if memories:
                 self._is_searching = False
                 where = "" if memories == [UNNAMED] else f" in `{memories[0]}`"
-                _claim_job(self._worker, self._name, where)
+                _claim_for_memory(self._worker, self._name, where)
 
     def stop_tracing(self) -> None:
         self._search.stop_tracing()

@@ -125,6 +125,8 @@ class JobWorker:
         if rank_zero.client is not None and not self.is_lockstep:
             rank_zero.client.invariances = self.optimizer_step.try_invariance()
         self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
+        if not self.complete and (counter := admission.find_counter()):
+            self._memory_guard.note_counter(counter, is_first_step=self.step == script.start)
         self._move: TrainerMove | None = None
         self.tracked: TrackedWorker | None = None
         is_trained = admission.status is not None and admission.status.stage == "trained"
