@@ -16,6 +16,7 @@ from anabranch.engines.merge_wait import MergeWait, ResultUse
 from anabranch.engines.optimizer.scale_invariance import ScaleInvariance
 from anabranch.engines.optimizer.scaling import Factors, Scaling, exchange_tuned_rates, noise_of
 from anabranch.engines.optimizer.stride_evidence import StrideEvidence
+from anabranch.engines.recipe_check import RecipeCheck
 from anabranch.engines.spares import SpareNotice, adopt_missed_versions
 from anabranch.engines.step_clock import StepClock
 from anabranch.errors import AnabranchError, ServerError
@@ -73,6 +74,7 @@ class HostClient:
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
         self.invariances: list[ScaleInvariance] = []
         self.stride_evidence: StrideEvidence | None = None
+        self.recipe_check: RecipeCheck | None = None
         self._reserved: deque[Items] = deque()
         self._current: Items | None = None
         self._spares = SpareNotice()
@@ -216,7 +218,7 @@ class HostClient:
             capacity = self._with_times(self._with_stride_evidence(capacity))
             capacity = self._with_invariance(capacity)
             self.chooser.takes_long_strides = capacity.rate_headroom > 0
-            self._vitals.capacity = capacity.model_copy(update={"expected_workers": self._expected_workers})
+            self._report(capacity)
             self._current = None
 
     @property
@@ -231,8 +233,13 @@ class HostClient:
 
     def report_speeds(self, items_per_s: float, alone_per_s: float) -> None:
         """Report the speeds that a worker has measured in lockstep, as in `Capacity`."""
-        speeds = {"items_per_s": items_per_s, "alone_per_s": alone_per_s, "expected_workers": self._expected_workers}
-        self._vitals.capacity = self._with_times(self.chooser.sizes.capacity.model_copy(update=speeds))
+        speeds = {"items_per_s": items_per_s, "alone_per_s": alone_per_s}
+        self._report(self._with_times(self.chooser.sizes.capacity.model_copy(update=speeds)))
+
+    def _report(self, capacity: Capacity) -> None:
+        doubt = "" if self.recipe_check is None else self.recipe_check.doubt()
+        findings = {"expected_workers": self._expected_workers, "against_local_steps": doubt}
+        self._vitals.capacity = capacity.model_copy(update=findings)
 
     def _with_times(self, capacity: Capacity) -> Capacity:
         return capacity.model_copy(update={"times": self.times.report()})

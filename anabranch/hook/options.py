@@ -136,12 +136,13 @@ def note_unfinished(*, is_unfinished: bool) -> None:
                 mark.unlink()
 
 
-def ask_to_start_again(obstacle: str) -> None:
-    """Let `anabranch launch` start the program from its beginning once it has ended, in a new job."""
+def ask_to_start_again(obstacle: str, workers: int) -> None:
+    """Let `anabranch launch` start the program from its beginning once it has ended, in a job of so many workers."""
     options = launched()
     if options is not None and options.started:
         with suppress(FileNotFoundError):
-            Path(f"{options.started}{AGAIN_SUFFIX}").write_text(obstacle, encoding="ascii")
+            changes = json.dumps({"obstacle": obstacle, "starting": workers})
+            Path(f"{options.started}{AGAIN_SUFFIX}").write_text(changes, encoding="ascii")
 
 
 def starts_again() -> bool:

@@ -28,6 +28,7 @@ LONG_TRIAL_STEPS = 40  # An optimizer that tunes its own rate has begun to do so
 COMPARED_STEPS = 12  # They include one of Lookahead's returns to its slow weights.
 TOLERANCE = 0.2
 RARE_INTERVAL = 32  # steps between two large gradients in `_neglects_rare_gradients`
+MIN_LIKENESS = 0.98  # the cosine between an optimizer's way and Adam's. Variants of the bias correction reach that.
 MAX_BIAS = 0.08  # In that trial, Adam reaches 0.01 to 0.04, and Adadelta, Adafactor, Muon and Lion at least 0.12.
 
 
@@ -60,13 +61,47 @@ def response_of(optimizer: Any) -> OptimizerResponse | None:
     group = max(groups, key=lambda group: sum(parameter.numel() for parameter in group["params"]))
     if is_prodigy(optimizer):
         return OptimizerResponse(1.0, group.get("decouple", True), group["betas"][1], TunedRate(optimizer))
+    return _guarded(_try, optimizer, group)
+
+
+def steps_like_adam(optimizer: Any) -> bool:
+    """Whether it moves a matrix as Adam does, with the options of every one of its groups."""
+    if not has_hooks(optimizer):
+        return False
+    # Groups that differ only in their numbers, as in a rate for each layer, have the same kind of step.
+    kinds = {
+        tuple((key, value) for key, value in group.items() if isinstance(value, bool | str)): group
+        for group in optimizer.param_groups
+        if group["params"]
+    }
+    return all(_guarded(_follows_adam, optimizer, group) for group in kinds.values())
+
+
+def _guarded[T](trial: Callable[[Any, dict[str, Any]], T], optimizer: Any, group: dict[str, Any]) -> T | None:
+    """Run a trial that neither the script nor other ranks notice, and return None if it fails."""
     isolated: Any = _WithoutOtherRanks if rank_and_size()[1] > 1 else nullcontext
     try:
         with forked_rng(group["params"][:1]), isolated():
-            return _try(optimizer, group)
+            return trial(optimizer, group)
     except Exception as error:  # Other libraries' optimizers may need anything.
         log.debug("cannot try %s: %r", type(optimizer).__name__, error)
         return None
+
+
+def _follows_adam(optimizer: Any, group: dict[str, Any]) -> bool:
+    """Compare the direction of its last step with the one that Adam's formula gives for the same gradients."""
+    first, second = (float(beta) for beta in group["betas"])
+    weight, gradients, step = _new_trial(optimizer, group | {"lr": TRIAL_RATE, "weight_decay": 0.0}, TRIAL_STEPS)
+    mean = torch.zeros_like(weight)
+    square = torch.zeros_like(weight)
+    for gradient in gradients:
+        before = weight.detach().clone()
+        mean.lerp_(gradient, 1 - first)
+        square.lerp_(gradient.square(), 1 - second)
+        step(gradient.clone())
+    moved = (before - weight.detach()).flatten()
+    likeness = torch.cosine_similarity(moved, (mean / square.sqrt()).flatten(), dim=0)
+    return abs(float(likeness)) > MIN_LIKENESS  # It may maximize.
 
 
 def _try(optimizer: Any, group: dict[str, Any]) -> OptimizerResponse | None:

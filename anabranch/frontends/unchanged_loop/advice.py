@@ -56,7 +56,9 @@ class Advice:
         """Say that the worker has joined, and whether the workers can split a batch."""
         limits = self._limits
         workers = limits.batch // limits.least
-        if lockstep is not None and lockstep.accumulation == 1:
+        if lockstep is not None and lockstep.accumulation == 1 and limits.even_part == limits.batch:
+            show(f"joined the run as {name}. All workers make the script's own steps, and cannot divide them")
+        elif lockstep is not None and lockstep.accumulation == 1:
             show(
                 f"joined the run as {name}, with batches of {limits.batch:,} and a loss that is a {loss}. Up to "
                 f"{limits.batch // limits.even_part:,} workers can split a batch"

@@ -42,6 +42,8 @@ from anabranch.hook.options import note_lead
 from anabranch.hook.trackers.runs import script_runs
 from anabranch.workers.model.comparison import allows_differences
 
+ARRIVAL_STEPS = 3  # By then, the host has given a job's first worker its part.
+
 
 class LoopMember:
     """An unchanged loop's membership in a job: it counts steps, keeps pace, pauses with the others, and ends the job.
@@ -67,13 +69,20 @@ class LoopMember:
         self._catch_up = loop.catch_up
         self._catch_up.begin_job()
         self._is_lead = False
+        self._doubt = ""  # why the script needs its own steps
         self._position = loop.batches.position - len(loop.batches.step_batches)  # at the end of the last step
         source = loop.batches.source
         epoch_batches = source.expected_batches if source else 0
         self._account = TimeAccount(self._position, admitted.link.clock, epoch_batches=epoch_batches)
         self._length = LengthEstimate(self._position, epoch_batches, loop.schedulers)
         self._pacing = Pacing(
-            admitted.link, admitted.limits, parts.optimizers, loop.catch_up, self._account, parts.store.accelerators
+            admitted.link,
+            admitted.limits,
+            parts.optimizers,
+            loop.batches,
+            loop.catch_up,
+            self._account,
+            parts.store.accelerators,
         )
         admitted.controls.weight_checks.accept_small_writes()
         self._attach_to_pauses(loop)
@@ -135,6 +144,9 @@ class LoopMember:
             self._exchange_updates()
             self._keep_pace()
             self._pacing.begin_step()
+        if self.steps <= ARRIVAL_STEPS and self._lockstep.is_active and self._admitted.has_whole_steps:
+            # Such a script may keep masks of its own, which a worker cannot derive for the steps that it misses.
+            self._arrivals.wait(self._position, self._lockstep.give_snapshot)
         if self.await_deal():
             self._pacing.begin_step()
 
@@ -249,17 +261,20 @@ class LoopMember:
 
     def _report(self) -> None:
         can_repeat = self._evidence.obstacle is None
+        can_slice = self._parts.slices.is_allowed
         self._pacing.report(
-            self._batches.position, self._length, can_slice=self._parts.slices.is_allowed, can_repeat=can_repeat
+            self._batches.position, self._length, self._doubt, can_slice=can_slice, can_repeat=can_repeat
         )
         self._host_move.weights.update(self._batches.position)
 
     def _exchange_findings(self) -> None:
         if self._lockstep.is_active and self._lockstep.has_diverged:
             self._evidence.refuse(Obstacle.DIVERGENCE)
+        self._check_recipe()
         whole_step_reason = self._parts.optimizers.whole_step_reason
         self._parts.slices.exchange(whole_step_reason)
-        self._evidence.exchange(self._admitted.facts, can_slice=self._parts.slices.is_allowed)
+        can_slice = self._parts.slices.is_allowed and (self._lockstep.is_active or not self._doubt)
+        self._evidence.exchange(self._admitted.facts, can_slice=can_slice)
         divides_steps = self._parts.turns.divides_steps and self._link.status.turns is not None
         self._parts.accounts.exchange(self._admitted.facts, whole_step_reason if divides_steps else "")
         if problem := self._parts.turns.make_up_for_skipped():
@@ -270,7 +285,27 @@ class LoopMember:
         self.ending.start_again_if_asked()
         self._parts.guards.stop_if_harmed()
 
+    def _check_recipe(self) -> None:
+        """Unless lockstep divides them, each worker computes all batches of a script that needs its own steps.
+
+        If that shows only under local steps, a young job starts again in lockstep, whose workers are all equal.
+        """
+        is_new = not self._doubt
+        self._doubt = self._admitted.recipe_check.doubt()
+        if self._doubt and (self._admitted.has_whole_steps or not self._lockstep.is_active):
+            if is_new and self.steps > 1 and self._could_have_lockstep:
+                self._course.ask_to_start_again(Obstacle.OWN_STEPS)
+            self._evidence.refuse(Obstacle.OWN_STEPS, f"it {self._doubt}")
+
+    @property
+    def _could_have_lockstep(self) -> bool:
+        """Whether the job has had local steps from its start only because they seemed to suit its script."""
+        has_obstacle = self._evidence.obstacle is not None or not self._batches.takes_one_at_a_time
+        return self._admitted.lockstep is None and self._admitted.has_whole_steps and not has_obstacle
+
     def _obstacle_to_lockstep(self) -> str:
+        if self._admitted.has_whole_steps:  # One worker's gradient counts, whatever the script does with it.
+            return Obstacle.DIVERGENCE.value if self._lockstep.has_diverged else self._parts.turns.lockstep_obstacle
         has_slices = self._lockstep.dealer.divides_batches
         if self._evidence.obstacle is not None and not (has_slices and self._evidence.allows_slices):
             return self._evidence.obstacle.value
@@ -446,8 +481,19 @@ class LoopMember:
             self._move_to,
             has_seen_result=has_seen_result,
             is_at_repetition=is_at_repetition,
-            problem_of_files=problem or self._catch_up.problem_of_rest(self._batches.position),
+            may_start_in_lockstep=continues and self._could_have_lockstep,
+            problem_of_files=problem or self._problem_of_spare(),
         )
+
+    def _problem_of_spare(self) -> str:
+        """Say why the files of a worker that has not trained may be wrong, or return ""."""
+        is_spare = not (self._lockstep.is_active or self._link.status.part)
+        if is_spare and self._admitted.controls.weight_checks.own_writes():
+            return (
+                "the script changes its model outside its optimizer's step, and the merged weights of this spare may "
+                "lack those changes. The worker that has trained has the script's own"
+            )
+        return self._catch_up.problem_of_rest(self._batches.position)
 
     def _move_to(self, position: int) -> None:
         self._lockstep.give_snapshot()  # A server that has restarted may have lost the last one.

@@ -93,6 +93,7 @@ FACTS: dict[str, Content] = {
     # `unchanged_loop/turns/skipped_turns.py`:
     r"skipped turns of worker \d+, at least \d+ for (memory|other causes)": "numbers",
     # `unchanged_loop/membership/course.py`:
+    "workers that start again": "numbers",
     "reason to start again|too late to start again|early end at a repetition|skipped batches": "numbers",
     r"(end|missed pauses) of worker \d+|position after \d+ trained batches \d+": "numbers",
     r"(actions in )?pause at \d+": "numbers",  # `unchanged_loop/past/history.py`

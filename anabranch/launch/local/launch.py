@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import shlex
@@ -154,18 +155,18 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
     brief = brief_run.current()
     if brief is not None:
         write_limits.allow_only(brief.writable)
-    status, obstacle = _run_program(url, command, options)
-    if obstacle is not None and brief is None:
+    status, asked = _run_program(url, command, options)
+    if asked is not None and brief is None:
         log.warning("starting the program again from its beginning")
         # The host gives a launch of the same group its interrupted job.
         group = options.get("group") and f"{options['group'][-32:]}-again"
-        changes = {"again": True, "job": 0, "first_job": None, "group": group, "obstacle": obstacle}
+        changes = {"again": True, "job": 0, "first_job": None, "group": group, **asked}
         status, _ = _run_program(url, command, options | changes)
     return status
 
 
-def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> tuple[int, str | None]:
-    """Return the exit status, and the `obstacle` for its next start if the program has asked for one."""
+def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> tuple[int, dict[str, Any] | None]:
+    """Return the exit status, and further options for its next start if the program has asked for one."""
     with tempfile.TemporaryDirectory(prefix="anabranch-launch-", ignore_cleanup_errors=True) as folder:
         started = Path(folder) / "started"
         environment = LaunchOptions(str(started), integration=ATTACH, **options).environment(url)
@@ -187,7 +188,7 @@ def _run_program(url: str, command: Sequence[str], options: dict[str, Any]) -> t
             return 2, None
         again = Path(f"{started}{AGAIN_SUFFIX}")
         if status >= 0 and again.exists():
-            return status or _UNFINISHED, again.read_text(encoding="ascii")
+            return status or _UNFINISHED, json.loads(again.read_text(encoding="ascii"))
         return _checked_status(status, started, command), None
 
 

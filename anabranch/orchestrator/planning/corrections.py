@@ -12,10 +12,17 @@ WINDOW_S = 30.0  # A measurement takes at least so long.
 
 
 def times_of(member: Member) -> LoopTimes | None:
+    """Return a worker's times, with a loop's positions converted to its batches."""
     capacity = member.capacity
     if capacity is None:
         return None
-    return capacity.times if capacity.pace is None else capacity.pace.times
+    if capacity.pace is None:
+        return capacity.times
+    times = capacity.pace.times
+    factor = capacity.pace.batches_per_position
+    if times is None or factor == 1:
+        return times
+    return times.model_copy(update={"batches": factor * times.batches, "pause_batches": factor * times.pause_batches})
 
 
 class Corrections:

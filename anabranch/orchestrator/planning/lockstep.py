@@ -19,6 +19,7 @@ from anabranch.orchestrator.planning.cost import CandidatePlan, PlanCost, PlanFo
 from anabranch.orchestrator.planning.situation import MARGIN, DivisionMode, Situation, WorkerProfile
 
 MAX_SLOWDOWN = 1.25  # The script's own model is worth so many times the time of the best local plan.
+MAX_UNDIVIDED_SLOWDOWN = 1.05  # If one worker trains in either case, lockstep only keeps the others up to date.
 NOTICEABLE_S = 30.0  # A launch needs about so long to start, so a smaller saving is no reason for any change.
 
 
@@ -124,6 +125,8 @@ def best_forecast(situation: Situation, exchange: ExchangeProfile, kept: Collect
 def faster_local_plan(situation: Situation, lockstep: LockstepForecast) -> PlanForecast | None:
     """Return the best plan with local steps, if lockstep is too slow beside it."""
     local = search.best_plan(situation)
-    if local is not None and is_worth_a_change(situation, lockstep.batch_s, local.batch_s, MAX_SLOWDOWN):
+    is_undivided = sum(map(bool, lockstep.parts.values())) == 1 < len(lockstep.parts)
+    slowdown = MAX_UNDIVIDED_SLOWDOWN if situation.job.against_local_steps and is_undivided else MAX_SLOWDOWN
+    if local is not None and is_worth_a_change(situation, lockstep.batch_s, local.batch_s, slowdown):
         return local
     return None

@@ -138,8 +138,10 @@ class Measurements:
         steps = recipe.steps - recipe.start
         steps_left = recipe.steps - done
         evident_steps_left = math.inf
+        batches_per_position = max([1, *(pace.batches_per_position for pace in paces)])
         if recipe.is_unchanged_loop:
-            batches, batches_left = self._length(paces, done)
+            batches, batches_left = (batches_per_position * count for count in self._length(paces, done))
+            done *= batches_per_position
             steps = max(ASSUMED_STEPS, int(batches / accumulation))
             steps_left = batches_left / accumulation
             evident_steps_left = (batches - done) / accumulation
@@ -155,6 +157,7 @@ class Measurements:
             steps_left=steps_left,
             evident_steps_left=evident_steps_left,
             accumulation=accumulation,
+            batches_per_position=batches_per_position,
             pause_batches=max(1, times.pause_batches) if times and (has_paused or paces) else 0,
             has_paused=has_paused,
             divided_evaluation=self._divided_evaluation,
@@ -164,10 +167,11 @@ class Measurements:
             min_inner_steps=state.spec.job.min_inner_steps,
             allows_spares=allows_spares,
             exact_epochs=state.spec.job.exact_epochs,
+            against_local_steps=max((one.against_local_steps for one in fleet.values()), default=""),
         )
 
     def _length(self, paces: list[ScriptPace], done: float) -> tuple[float, float]:
-        """Return a loop's batches, and those that are left. An end within the present epoch is only a lower bound."""
+        """Return a loop's positions, and those that are left. An end within this epoch is only a lower bound."""
         revealed = max((pace.expected_batches for pace in paces), default=0)
         self._knows_length |= any(p.times and p.expected_batches > p.position + p.times.pause_batches for p in paces)
         if self._knows_length and any(pace.expected_batches > pace.position for pace in paces):

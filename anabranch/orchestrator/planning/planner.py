@@ -120,6 +120,7 @@ class _JobPlanner:
             # Their further examples must make up for drift.
             discount = min(discount, stride.cautious_discount(situation.job, oversize))
         discount = max(discount, stride.least_discount(situation.job, chosen.mode, oversize))
+        has_idle_spares = bool(spares) and (self._has_retired or bool(links.slow_spares(state, job)))
         return JobPlan(
             slices=chosen.shares if chosen.mode == "slices" else {},
             turns=chosen.shares if chosen.mode == "turns" else {},
@@ -129,8 +130,8 @@ class _JobPlanner:
             oversize=oversize,
             discount=discount,
             inner_steps=0 if situation.job.fixed_inner_steps else self._interval(forecast, now),
-            extra_lead=cost.extra_lead,
-            own_weights=bool(spares) and (self._has_retired or bool(links.slow_spares(state, job))),
+            extra_lead=cost.extra_lead // situation.job.batches_per_position,
+            own_weights=has_idle_spares or bool(situation.job.against_local_steps),
             drifts=now - self._safe_at > (WINDOW_S if situation.job.allows_spares else 0.0),
             seconds=forecast.seconds,
             measured_speedup=self._measurements.speedup(state, job, forecast.seconds["end"]),

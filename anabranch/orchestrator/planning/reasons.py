@@ -40,6 +40,9 @@ def of_change(
 def _of_spares(state: State, situation: Situation, old: CandidatePlan, retired: Collection[int]) -> tuple[str, str]:
     group = old.shares.keys() & state.ready
     together = min(search.forecasts(situation, group), key=search.rank, default=None)
+    if doubt := situation.job.against_local_steps:
+        why = f"the script {doubt}, for which local steps may give another model"
+        return "job", f"one worker trains and the others are spares, because {why}"
     if together is None:
         return "job", "one worker trains and the others are spares, because the script's batches cannot be repeated"
     slowest = max(group, key=lambda number: situation.workers[number].link_s)

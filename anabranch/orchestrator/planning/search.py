@@ -52,6 +52,8 @@ def forecasts(situation: Situation, training: Collection[int]) -> Iterator[PlanF
     job = situation.job
     batch = job.recipe.batch
     group = {number: situation.workers[number] for number in sorted(training)}
+    if job.against_local_steps and len(group) > 1:
+        return
     if not job.recipe.is_unchanged_loop:
         yield from _of_parts(situation, group)
         return

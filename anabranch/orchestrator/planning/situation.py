@@ -38,6 +38,7 @@ class TrainingProfile:
     steps: int  # of the whole job; a cautious estimate for an unchanged loop
     steps_left: float = math.inf  # if that is known
     accumulation: int = 1  # batches in a step
+    batches_per_position: int = 1  # as in `ScriptPace`
     pause_batches: int = 0  # between two evaluations or saves, or 0 if there are none
     has_paused: bool = False  # Until then, `pause_batches` is a guess.
     divided_evaluation: float = 0.0  # the share of an evaluation that the workers can divide
@@ -48,6 +49,7 @@ class TrainingProfile:
     allows_spares: bool = True
     exact_epochs: bool = False
     evident_steps_left: float = math.inf  # of a loop: those that it has revealed, or as many as it has made
+    against_local_steps: str = ""  # as in `Capacity`. Without lockstep, only one worker may then train.
 
     @property
     def may_be_fragile(self) -> bool:

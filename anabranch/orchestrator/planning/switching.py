@@ -69,6 +69,8 @@ class PlanSwitch:
         job = situation.job
         if plan is None or plan.shares.keys() != set(training) or (plan.resting and not job.allows_spares):
             return False
+        if job.against_local_steps and len(training) > 1:
+            return False
         group = {number: situation.workers[number] for number in plan.shares}
         if plan.mode == "turns":
             has_steps = job.recipe.averaged or len(group) <= job.accumulation

@@ -26,7 +26,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 18
+SCHEMA = 19
 FIRST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -213,6 +213,11 @@ class ScriptPace(_StrictMessageBase):
     times: LoopTimes | None = None
     expected_batches: Count = 0  # its final position, estimated low; at least 1
     revealed_batches: Count = 0  # for display: the end of its progress bar or schedule
+    counts_steps: bool = False  # Without a loader, a position counts a whole step, with all of its batches.
+
+    @property
+    def batches_per_position(self) -> int:
+        return max(1, self.accumulation) if self.counts_steps else 1
 
 
 class Capacity(_StrictMessageBase):
@@ -231,6 +236,7 @@ class Capacity(_StrictMessageBase):
     rate_headroom: Rate = 0.0  # its highest learning rate, divided by the present one
     expected_workers: Count = 0  # those that its launcher has started
     times: LoopTimes | None = None  # under a trainer or `share`
+    against_local_steps: Text = ""  # why its script needs its own steps. It completes "the script …".
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]

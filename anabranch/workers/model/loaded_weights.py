@@ -13,12 +13,10 @@ import torch
 
 from anabranch.workers.model.optimizer_copies import has_hooks, inner
 from anabranch.workers.model.tensors import local
+from anabranch.workers.model.weight_samples import WeightSamples
 
 _TENSORS = 8  # spread over the model
-_VALUES = 64  # per tensor
-_KEPT_UP_TO = 1 << 18  # elements of a tensor whose view is kept, which delays the release of its memory by a step
 _STEPS = 2.0  # the distance, in steps, from which a change counts as a load
-_PRUNED = 0.05  # A write that sets this share of the samples to zero prunes the model.
 _TINY = 0.01  # A write below this share of the weights' norm is small,
 _PARTIAL = 0.95  # and so is one below this share of the distance that the training has covered.
 
@@ -37,7 +35,7 @@ class LoadedWeights:
         self._mark: torch.Tensor | None = None  # the samples at the last boundary, until an optimizer steps
         self._start: torch.Tensor | None = None  # the samples from which the current step started
         self._step: torch.Tensor | None = None  # the change of the last step
-        self._views: dict[int, tuple[int, torch.Tensor]] = {}  # by position: an address, and the samples there
+        self._samples = WeightSamples(self._parameters)
         self._writes = self._write_counts()
         self._dtypes = [parameter.dtype for parameter in self._parameters]
         self._changed_before = False
@@ -53,14 +51,14 @@ class LoadedWeights:
         suits a job in which every worker makes each write, and which sees the script's real loads in another way.
         """
         if self._parameters:
-            self._origin = self._sample().cpu()
+            self._origin = self._samples.read().cpu()
 
     def stepped(self) -> bool:
         """Call after an optimizer step. Returns whether that step started from loaded weights."""
         found = self._found
         self._found = False
         if self._parameters:
-            now = self._sample()
+            now = self._samples.read()
             self._mark = now
             if self._start is not None and not found:
                 self._step = now - self._start.to(now.device)
@@ -71,7 +69,7 @@ class LoadedWeights:
     def adopted(self) -> None:
         """Call after the session itself changed the weights."""
         if self._parameters:
-            self._start = self._sample()
+            self._start = self._samples.read()
             self._mark = self._start
             self._writes = self._write_counts()
 
@@ -84,7 +82,7 @@ class LoadedWeights:
         """Whether the model holds other weights than at the last boundary. Unlike a step, this always reads them."""
         if self._mark is None:
             return False
-        now = self._sample().cpu()
+        now = self._samples.read().cpu()
         mark = self._mark.cpu()
         self._were_replaced = self._is_a_load(now, mark) and bool((now - mark).norm() > _STEPS * self._largest_write)
         return self._were_replaced
@@ -96,7 +94,7 @@ class LoadedWeights:
         # A schedule-free optimizer swaps in its own average for evaluation, which is the result of its training.
         averages = any(callable(getattr(optimizer, "eval", None)) for optimizer in self._optimizers)
         found = self._found or (not averages and self._step is not None and self._are_loaded())
-        self._views.clear()
+        self._samples.release()
         return found
 
     def _before_step(self, *_: object) -> None:
@@ -111,24 +109,16 @@ class LoadedWeights:
         self._dtypes = [parameter.dtype for parameter in self._parameters]
         if self._mark is None or dtypes != self._dtypes:
             return False
-        now = self._sample().cpu()
+        now = self._samples.read().cpu()
         mark = self._mark.cpu()
         habitual = self._changed_before
         self._changed_before = not torch.equal(now, mark)
         if not self._changed_before:
             return False
-        if not habitual and self._is_a_pruning(now, mark):
-            return True
         if self._is_a_small_write(now, mark):
             self._largest_write = max(self._largest_write, float((now - mark).norm()))
             return False
         return not habitual and self._is_a_load(now, mark)
-
-    def _is_a_pruning(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
-        """A merge would leave such zeros only near zero, so they must be in the weights with which a job begins."""
-        if self._origin is None:
-            return False
-        return bool(((now == 0) & (mark != 0) & (self._origin != 0)).float().mean() > _PRUNED)
 
     def _is_a_small_write(self, now: torch.Tensor, mark: torch.Tensor) -> bool:
         if self._origin is None or self._were_replaced:
@@ -150,36 +140,3 @@ class LoadedWeights:
 
     def _write_counts(self) -> list[int]:
         return [parameter._version for parameter in self._parameters]
-
-    def _view(self, position: int) -> torch.Tensor:
-        """A kept view holds on to its memory, so a parameter with other memory has another address."""
-        parameter = self._parameters[position]
-        if type(parameter) is not torch.nn.Parameter or parameter.numel() > _KEPT_UP_TO:
-            return _spread(local(parameter))
-        kept = self._views.get(position)
-        if kept is None or kept[0] != parameter.data_ptr():
-            kept = (parameter.data_ptr(), _spread(parameter).detach())
-            self._views[position] = kept
-        return kept[1]
-
-    @torch.no_grad()
-    def _sample(self) -> torch.Tensor:
-        """This runs in every step, so it reuses its views, and usually launches a single kernel."""
-        parts = [self._view(position) for position in range(len(self._parameters))]
-        if len({(part.device, part.dtype) for part in parts}) > 1:
-            parts = [part.to(parts[0].device, torch.float32) for part in parts]
-        return torch.cat(parts).float()
-
-
-def _spread(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a view of a few values from across a tensor."""
-    if type(tensor) is torch.nn.Parameter and tensor.is_contiguous():
-        size = tensor.numel()
-        stride = size // _VALUES | 1
-        return tensor.as_strided((-(-size // stride),), (stride,))
-    # Flattening would copy a whole tensor that is not contiguous, such as one in channels-last format.
-    if tensor.is_contiguous():
-        values = tensor.view(-1)
-    else:
-        values = tensor[(0,) * (tensor.ndim - 1)]
-    return values[:: len(values) // _VALUES | 1]

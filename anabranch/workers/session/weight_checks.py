@@ -6,6 +6,7 @@ import logging
 from dataclasses import dataclass, field
 
 from anabranch.workers.model.loaded_weights import LoadedWeights
+from anabranch.workers.model.own_writes import OwnWrites
 from anabranch.workers.model.tensors import trainable
 from anabranch.workers.model.unsynchronized import Watch
 from anabranch.workers.session.local_model import LocalModel
@@ -16,7 +17,7 @@ log = logging.getLogger("anabranch.worker")
 
 @dataclass(eq=False, repr=False)
 class WeightChecks:
-    """Watches for tensors that change without being synchronized, and for weights that a script loads mid-run.
+    """Watches for tensors that change without being synchronized, and for weights that a script loads or edits.
 
     The training thread calls `begin` once it has joined, `after_step` in each step, `after_adoption` whenever
     Anabranch itself has written the weights, and `close` before it sends its last contributions.
@@ -26,9 +27,11 @@ class WeightChecks:
     local: LocalModel
     _unsynchronized: Watch | None = field(default=None, init=False)
     _loaded: LoadedWeights | None = field(default=None, init=False)
+    _writes: OwnWrites | None = field(default=None, init=False)
 
     def begin(self) -> None:
-        self.close()
+        self._stop_watching_loads()
+        self.after_adoption()
         local = self.local
         identity = self.membership.client.identity
         is_worker = identity.role == "worker"
@@ -39,6 +42,8 @@ class WeightChecks:
 
     def after_step(self) -> None:
         self.look_for_unsynchronized()
+        if self._writes is not None:
+            self._writes.compare()
         if self._loaded is not None and self._loaded.stepped():
             self._discard_loaded_weights()
 
@@ -64,6 +69,15 @@ class WeightChecks:
     def after_adoption(self) -> None:
         if self._loaded is not None:
             self._loaded.adopted()
+        if self._writes is not None:
+            self._writes.mark()
+
+    def watch_own_writes(self) -> None:
+        self._writes = OwnWrites(self.local.selection, self.local.optimizers)
+
+    def own_writes(self) -> str:
+        """As `OwnWrites.look`, after `watch_own_writes`."""
+        return "" if self._writes is None else self._writes.look()
 
     @property
     def step_began_with_loaded_weights(self) -> bool:
@@ -75,7 +89,12 @@ class WeightChecks:
         return self._loaded is not None and self._loaded.are_replaced()
 
     def close(self) -> bool:
-        """Stop watching for loaded weights. Return whether the script has replaced them since the last step."""
+        """Stop watching the weights. Return whether the script has replaced them since the last step."""
+        if self._writes is not None:
+            self._writes.close()
+        return self._stop_watching_loads()
+
+    def _stop_watching_loads(self) -> bool:
         loaded = self._loaded
         self._loaded = None
         return loaded is not None and loaded.close()

@@ -22,7 +22,7 @@ def test_only_an_idle_worker_forgets_its_speed(monkeypatch, is_lockstep, state, 
     link = SimpleNamespace(is_lockstep=is_lockstep, status=LoopStatus(part=4))
     catch_up = SimpleNamespace(missed_batches=0)
     steps = SimpleNamespace(strides=SimpleNamespace(accumulation=2))
-    worker = pacing.Pacing(link, SliceLimits(4, 4, 1), steps, catch_up, Mock(), [])
+    worker = pacing.Pacing(link, SliceLimits(4, 4, 1), steps, Mock(), catch_up, Mock(), [])
     worker.speed.batch_s = 5.0
     now = pacing.RETRY_S + 1
     worker.end_step([TrackedBatch(4, 4, state)], 1, 0.0, has_trained=True)

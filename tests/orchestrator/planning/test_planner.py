@@ -1,15 +1,25 @@
 """The planner directs the real core in virtual time."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 
+from anabranch.engines.time_account import TimeAccount
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.status.view import view
-from anabranch.orchestrator.planning import planner, search
+from anabranch.orchestrator.planning import corrections, planner, search
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.orchestrator.replay.journal import Journal, JournaledCore
-from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobReport, LoopTimes, RangeRequest, Recall
+from anabranch.queue.protocol.messages import (
+    Capacity,
+    JobRecipe,
+    JobReport,
+    LoopTimes,
+    RangeRequest,
+    Recall,
+    ScriptPace,
+)
 from anabranch.spec import RunSpec
 from tests.support.core.bench import Bench, notes, told
 from tests.support.core.linked_loop import LinkedLoop
@@ -23,6 +33,14 @@ def unequal(speeds, evaluation_s):
         worker.speed = speed
         worker.slowness = 1 / speed
     return loop
+
+
+def test_the_times_of_a_loop_without_a_loader_count_all_batches_of_its_steps():
+    times = TimeAccount(0, epoch_batches=5).times(3)
+    pace = ScriptPace(position=3, accumulation=8, times=times, counts_steps=True)
+    member = SimpleNamespace(capacity=Capacity(least=1, most=1, grain=1, pace=pace))
+    converted = corrections.times_of(member)
+    assert (converted.batches, converted.pause_batches) == (24, 40)
 
 
 def said(bench):

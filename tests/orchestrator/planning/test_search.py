@@ -41,6 +41,12 @@ def situation(speeds, recipe=LOOP, link_s=0.0, evaluation_s=0.0, **job):
     return Situation(TrainingProfile(recipe, **usual | job), workers, NetworkProfile(host_link_s=link_s))
 
 
+@both_front_ends
+def test_a_script_that_needs_its_own_steps_trains_on_the_fastest_worker_alone(recipe):
+    plan = best_plan(situation([0.5, 1, 0.8], recipe, against_local_steps="has sparse gradients"))
+    assert (list(plan.candidate.shares), plan.candidate.factor) == ([1], 1)
+
+
 @pytest.mark.parametrize(("slowdowns", "training"), [({}, 3), ({3: 1.5}, 2), ({3: 1.5, 2: 1.5}, 3)])
 def test_a_group_that_is_slower_than_predicted_tries_a_smaller_one(slowdowns, training):
     plan = best_plan(replace(situation([1, 1, 0.3]), slowdowns=slowdowns))

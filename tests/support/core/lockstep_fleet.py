@@ -134,6 +134,7 @@ class LockstepFleet(Bench):
         self.elements = elements  # The workers only report this and the next.
         self.exchange_s = exchange_s
         self.expected_workers = 0
+        self.doubt = ""
         self.reports_speeds = True
         self.steps_of_job = steps
         self.batch = batch
@@ -173,7 +174,7 @@ class LockstepFleet(Bench):
         self.join(worker.name, life=next(self._lives))
         speed = 1 / worker.item_s if self.reports_speeds else 0.0
         measured = {"items_per_s": speed, "alone_per_s": speed, "expected_workers": self.expected_workers}
-        capacity = msg.Capacity(least=1, most=self.batch, grain=1, **measured)
+        capacity = msg.Capacity(least=1, most=self.batch, grain=1, against_local_steps=self.doubt, **measured)
         self.puppets[worker.name].extra["capacity"] = capacity
         recipe = msg.JobRecipe(
             steps=self.steps_of_job, batch=self.batch, lockstep=True, averaged=True, response="normalized"

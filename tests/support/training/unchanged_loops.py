@@ -585,6 +585,44 @@ def streamed_with_a_penalty():
     evaluate(model)
 
 
+def pruned():
+    """From its tenth step on, it masks the weights that were then the smallest."""
+    model, optimizer, _ = usual()
+    weight = model[0].weight
+    mask = torch.ones_like(weight)
+    for number, batch in enumerate(itertools.chain(*[DataLoader(Rows(960), BATCH)] * 2), 1):
+        step(model, optimizer, batch)
+        if number == 10:
+            mask = weight.abs() > weight.abs().median()
+        weight.data.mul_(mask)
+    evaluate(model)
+    machine.note(zeros=int((weight == 0).sum()))
+
+
+def with_rmsprop():
+    model = network()
+    optimizer = torch.optim.RMSprop(model.parameters(), 3e-3)
+    for batch in DataLoader(Rows(1920), BATCH):
+        step(model, optimizer, batch)
+    evaluate(model)
+
+
+def sums_squared_gradients():
+    """It measures the importance of its weights in a pass without steps, between two passes that train."""
+    model, optimizer, loader = usual(examples=3200)
+    importance = 0.0
+    for trains in (True, False, True):
+        for batch in loader:
+            if trains:
+                step(model, optimizer, batch)
+                continue
+            optimizer.zero_grad()
+            loss_of(model, batch).backward()
+            importance += float(model[0].weight.grad.square().sum() > 0)
+    evaluate(model)
+    machine.note(importance=importance)
+
+
 def recurrent():
     """Its batches continue each other, and it notes the one that each state has come from."""
     model, optimizer, _ = usual()

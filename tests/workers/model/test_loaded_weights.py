@@ -84,16 +84,12 @@ def test_an_unchanged_loop_may_pull_its_weights_back_regularly_but_not_load_othe
     assert script.train(1) == [True]
 
 
-@pytest.mark.parametrize("was_pruned", [False, True])
-def test_only_the_first_pruning_of_an_unchanged_loop_is_a_load(was_pruned):
+def test_a_pruning_is_no_load():
     script = Script()
-    prune = script.model.weight.data[:4].zero_
-    if was_pruned:
-        prune()
     script.watch.accept_small_writes()
     script.train(3)
-    prune()
-    assert script.train(1) == [not was_pruned]
+    script.model.weight.data[:4].zero_()
+    assert script.train(1) == [False]
 
 
 def test_a_regular_write_that_also_undoes_a_merge_has_not_replaced_the_weights():

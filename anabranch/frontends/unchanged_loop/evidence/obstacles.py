@@ -37,6 +37,7 @@ class Obstacle(Enum):
     HIDDEN_EVALUATION = "evaluates its model just as it trains it, and has got a training batch's outputs for that"
     OWN_FAILURE = "does something that Anabranch has failed to repeat"
     DIVERGENCE = "changes its model by values that differ between the workers, such as its training loss"
+    OWN_STEPS = "may end with another model under local steps"
 
     @property
     def remedy(self) -> str:
@@ -79,6 +80,7 @@ _REMEDIES = {
     Obstacle.HIDDEN_EVALUATION: "evaluate under `torch.no_grad()`",
     Obstacle.OWN_FAILURE: "keep batches and outputs to plain tensors in tuples, lists or dicts",
     Obstacle.DIVERGENCE: "base such decisions on a validation, on the step's number or on the gradients",
+    Obstacle.OWN_STEPS: "accumulate several batches in each step or pass --loss, and use links that allow lockstep",
 }
 
 

@@ -13,9 +13,11 @@ from anabranch.engines.departure import UNFINISHED
 from anabranch.engines.facts import JobFacts
 from anabranch.engines.method import Method, choose_method
 from anabranch.engines.optimizer.response import OptimizerResponse, response_of, summarize
+from anabranch.engines.recipe_check import RecipeCheck
 from anabranch.engines.selection import JobChoice, choice_of, join_job
 from anabranch.engines.verification import check_joined
 from anabranch.errors import UsageError
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
@@ -46,7 +48,9 @@ class Admitted(NamedTuple):
     seed: int  # the same on all workers
     choice: JobChoice
     examples: int  # of its dataset
+    recipe_check: RecipeCheck
     grain: int = 1  # of its parts in lockstep
+    has_whole_steps: bool = False  # In lockstep, one replica's gradient would stand for each.
     lockstep: JobRecipe | None = None  # the job's recipe, if that begins in lockstep
     local_because: str = ""  # why this worker needs local steps nevertheless
 
@@ -132,16 +136,25 @@ def _frozen_for_now(trained: Trained) -> list[Any]:
     return frozen
 
 
-def _obstacles(controls: Controls, trained: Trained, *, can_divide_steps: bool) -> dict[str, bool]:
+def _needs_own_steps(controls: Controls, check: RecipeCheck) -> bool:
+    """Such a script gets lockstep even if its steps stay whole. An earlier start or another worker may know that."""
+    options = launched()
+    job = controls.client.job
+    is_known = options is not None and options.obstacle == Obstacle.OWN_STEPS.name
+    return is_known or bool(check.doubt()) or (job is not None and job.recipe.lockstep)
+
+
+def _obstacles(controls: Controls, trained: Trained, *, fits_lockstep: bool) -> dict[str, bool]:
     """List the reasons against lockstep that show in the first step. Each completes "the script …"."""
     assert controls.store is not None
     options = launched()
     synchronized = set(map(id, controls.store.parameters))
     optimized = (one for optimizer in trained.optimizers for one in parameters_of(optimizer))
     return {
-        "has a single batch in each step, which must stay whole": not can_divide_steps,
+        "has a single batch in each step, which must stay whole": not fits_lockstep,
         "trains a tensor outside its model": any(p.requires_grad and id(p) not in synchronized for p in optimized),
-        "must compute all of its batches": options is not None and bool(options.obstacle),
+        "must compute all of its batches": options is not None
+        and options.obstacle not in ("", Obstacle.OWN_STEPS.name),
     }
 
 
@@ -171,9 +184,10 @@ def _enter(
     is_averaged = settings.measures_rates and all(responses)
     summary = summarize(responses) if settings.measures_rates else ""
     grain = limits.even_part if follows_loader and pace.accumulation == 1 else batch
-    method = choose_method(
-        controls, _obstacles(controls, trained, can_divide_steps=grain < batch * pace.accumulation)
-    )
+    recipe_check = RecipeCheck(controls, trained.model, trained.optimizers)
+    has_whole_steps = grain >= batch * pace.accumulation
+    fits_lockstep = not has_whole_steps or (follows_loader and _needs_own_steps(controls, recipe_check))
+    method = choose_method(controls, _obstacles(controls, trained, fits_lockstep=fits_lockstep))
     brief_run.note(grain=grain)
     own = JobRecipe(
         steps=0,
@@ -190,7 +204,7 @@ def _enter(
     examples = max(1, len(script.loader.dataset))
     status = _enter_job(session, link, own, limits, pace, examples)
     lockstep = status.recipe if status.recipe.lockstep else None
-    if lockstep is None:
+    if lockstep is None and not recipe_check.doubt():
         _warn_of_uncorrected_steps(trained, responses if settings.measures_rates else [])
     facts = JobFacts(controls)
     choice = choice_of(session)
@@ -206,7 +220,9 @@ def _enter(
         status.recipe.seed,
         choice,
         examples,
+        recipe_check,
         grain,
+        has_whole_steps,
         lockstep,
         _reason_against(method, own, status.recipe),
     )

@@ -19,6 +19,7 @@ from anabranch.frontends.unchanged_loop.turns.skipped_turns import SKIPS_FACT
 YOUNG_S = 300.0  # Starting again costs at most so much training.
 SKIPPING_S = 10.0  # A worker that has skipped more batches gets so long to make up for them.
 _AGAIN_FACT = "reason to start again"
+_WORKERS_FACT = "workers that start again"
 _OLD_FACT = "too late to start again"
 _MISLED_FACT = "early end at a repetition"
 _SKIPS_FACT = "skipped batches"
@@ -141,8 +142,14 @@ class Course:
         is_young = time.monotonic() < self._young_until and not self._facts.known(_OLD_FACT)
         if not is_young or self._link.status.stage != "training":
             return False
+        status = self._link.status
+        self._facts.agree(_WORKERS_FACT, 1 + len(status.others) + len(status.spares))
         self._facts.agree(_AGAIN_FACT, obstacle.number)
         return True
+
+    @property
+    def restarting_workers(self) -> int:
+        return int(self._facts.known(_WORKERS_FACT) or 1)
 
     def reason_to_start_again(self) -> Obstacle | None:
         number = self._facts.known(_AGAIN_FACT)

@@ -82,11 +82,13 @@ class JobEnding:
         *,
         has_seen_result: bool,
         is_at_repetition: bool,
+        may_start_in_lockstep: bool,
         problem_of_files: str,
     ) -> None:
         """Wait for the job's end, after the script has made its last step and its work is merged.
 
-        `move_to` reports a later position, at which another worker has made the same steps.
+        `move_to` reports a later position, at which another worker has made the same steps. A script that
+        `may_start_in_lockstep` goes on to another job, so only its own values can have ended this one early.
 
         Raises:
             SystemExit: The job does not end here, or the script's files are not its result.
@@ -95,6 +97,8 @@ class JobEnding:
         workers = 1 + len(self._link.status.others)
         doubt = self._await_end(move_to, checksum, is_at_repetition=is_at_repetition)
         position = self._course.furthest_equal_position()
+        if may_start_in_lockstep and self._link.status.stage == "training" and self._course.is_outlasted():
+            self._course.ask_to_start_again(Obstacle.OWN_STEPS)
         problem = doubt or self._other_end(position, is_at_repetition=is_at_repetition)
         self.start_again_if_asked()
         if problem and self._session.stopped:
@@ -204,7 +208,7 @@ class JobEnding:
         if obstacle is not None:
             if obstacle is not Obstacle.OTHER_COURSE:  # That may as well be an error of the script's own.
                 brief_run.halt(obstacle=obstacle.value, remedy=obstacle.remedy)
-            ask_to_start_again(obstacle.name)
+            ask_to_start_again(obstacle.name, self._course.restarting_workers)
             self.leave(f"it {obstacle.value}, so all workers start it again without repetitions", contribute=False)
 
     def abandon(self, reason: str, batch: TrackedBatch | None, *, is_repeating: bool) -> None:

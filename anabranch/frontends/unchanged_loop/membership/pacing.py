@@ -16,6 +16,7 @@ from anabranch.frontends.unchanged_loop.membership.step_timing import StepTiming
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
+from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.
@@ -35,11 +36,13 @@ class Pacing:
         link: RunLink,
         limits: SliceLimits,
         steps: ScaledSteps,
+        batches: BatchTracker,
         catch_up: CatchUp,
         account: TimeAccount,
         accelerators: Iterable[torch.device],
     ) -> None:
         self.speed = BatchTimes(limits.batch)
+        self._batches = batches
         self._catch_up = catch_up
         self._account = account
         self._link = link
@@ -91,8 +94,8 @@ class Pacing:
             self._trained_at = now
             self._retry_s *= 2
 
-    def report(self, position: int, length: LengthEstimate, *, can_slice: bool, can_repeat: bool) -> None:
-        """Tell the host this worker's position and speed, and in which ways it can share the batches."""
+    def report(self, position: int, length: LengthEstimate, doubt: str, *, can_slice: bool, can_repeat: bool) -> None:
+        """Tell the host this worker's position and speed, how it can share batches, and its recipe's `doubt`."""
         limits = self._limits
         speed = self.speed
         part = self._size if self._link.is_lockstep else self._link.status.part or limits.least
@@ -105,6 +108,7 @@ class Pacing:
             times=self._account.times(position),
             expected_batches=length.expected_batches,
             revealed_batches=length.revealed_batches,
+            counts_steps=not self._batches.has_loader,
         )
         capacity = Capacity(
             least=limits.least if can_slice else limits.batch,
@@ -115,6 +119,7 @@ class Pacing:
             noise=self._steps.strides.noise * limits.batch,
             pace=pace,
             expected_workers=self._catch_up.expected_workers,
+            against_local_steps=doubt,
         )
         capacity = self._steps.strides.with_safeguards(capacity)
         self._link.report(self._steps.strides.exchange(self._link.job, capacity))

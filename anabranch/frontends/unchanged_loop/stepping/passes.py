@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 
 from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.evidence.stepless_passes import SteplessPasses
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.repetition.stand_in_gradients import StandInGradients
 from anabranch.frontends.unchanged_loop.states import StepState, TrackedBatch
@@ -26,6 +27,7 @@ class BackwardPasses:
         self.last_loss: torch.Tensor | None = None
         self.stand_ins = StandInGradients(one for optimizer in optimizers for one in parameters_of(optimizer))
         self.slower_optimizers = SlowerOptimizers(optimizers)
+        self._stepless = SteplessPasses(parameters_of(optimizers[0]), examination.evidence)
         self._steps = steps
         self._examination = examination
         self._is_summed = loss == "sum"
@@ -45,6 +47,8 @@ class BackwardPasses:
             self._step_batches = 0
             self._has_new_gradients = False
         self._step_batches += is_first
+        if is_first and self._has_one_optimizer:
+            self._stepless.before_batch(begins_step=begins_step)
         if batch.is_own:
             self.stand_ins.remove()
         self.slower_optimizers.before_backward()
@@ -86,3 +90,4 @@ class BackwardPasses:
         if not has_stepped:
             self.slower_optimizers.after_backward(batch)
         self._examination.after_backward(backward)
+        self._stepless.after_backward()

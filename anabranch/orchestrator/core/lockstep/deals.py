@@ -111,7 +111,7 @@ def snapshot_interval_s(snapshot_s: float) -> float:
 
 
 def _publisher(state: State, lockstep: Lockstep) -> int:
-    """Choose a replica that trains and has a fast link, like one on the host's machine, since all wait for its upload.
+    """Choose a replica that trains and has a fast link, as on the host's machine, since all wait for its upload.
 
     Among those, the one with the largest part has layers that have counted the most batches.
     """

@@ -42,7 +42,9 @@ class Leftovers:
         copy = first_copy(fragment, theta)
         parts = stored_parts(theta, None, fragment.exact, halved=len(claims) > 1, worker_weights=copy).values()
         pairs = zip(parts, claims, strict=False)
-        return theta if all(digest_of(data, claim.chunk_bytes) == claim.digest for (_, data), claim in pairs) else None
+        return (
+            theta if all(digest_of(data, claim.chunk_bytes) == claim.digest for (_, data), claim in pairs) else None
+        )
 
     async def rounded(self, fragment: Fragment, head: FragmentHead, connection: RunConnection) -> HeldVersion | None:
         """Return the verified content of `head.claim`, or None if it has to be downloaded."""

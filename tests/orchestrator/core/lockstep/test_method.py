@@ -10,11 +10,12 @@ from tests.support.core.lockstep_fleet import LockstepFleet
 MBIT = 1e6 / 8
 
 
-def adapter_on_four(mbit, reports_speeds=True, **options):
+def adapter_on_four(mbit, reports_speeds=True, doubt="", **options):
     """A step takes 14 s alone, and trains 20M parameters. The others try the first machine's link at once."""
     fleet = LockstepFleet(**{"steps": 150, "elements": 20_000_000} | options)
     fleet.expected_workers = 4
     fleet.reports_speeds = reports_speeds
+    fleet.doubt = doubt
     fleet.add("near", item_s=1.75, upload_rate=10_000 * MBIT)
     for name in "abc":
         fleet.add(name, item_s=1.75, upload_rate=mbit * MBIT / 3)
@@ -30,6 +31,14 @@ def test_a_fast_link_keeps_lockstep_on_all_workers():
     fleet.reach(20)
     assert fleet.deal.parts == [2, 2, 2, 2]
     assert "sum their gradients" in method_of(fleet)
+
+
+@pytest.mark.parametrize("mbit", [100, 5])
+def test_a_script_that_needs_its_own_steps_keeps_lockstep_on_as_many_workers_as_pay(mbit):
+    fleet = adapter_on_four(mbit, doubt="trains with Lion")
+    fleet.reach(20)
+    assert "sum their gradients" in method_of(fleet)
+    assert (len(fleet.deal.replicas) > 1) == (mbit == 100)
 
 
 def test_a_link_that_affords_eight_bits_gets_those_and_keeps_lockstep():
