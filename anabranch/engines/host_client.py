@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+import torch
+
 from anabranch.engines.attachments import outlasting_outages
 from anabranch.engines.brief_parts import BriefParts
 from anabranch.engines.job_times import JobTimes
@@ -74,7 +76,7 @@ class HostClient:
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
         self.invariances: list[ScaleInvariance] = []
         self.stride_evidence: StrideEvidence | None = None
-        self.recipe_check: RecipeCheck | None = None
+        self._recipe_check: RecipeCheck | None = None
         self._reserved: deque[Items] = deque()
         self._current: Items | None = None
         self._spares = SpareNotice()
@@ -120,6 +122,10 @@ class HostClient:
         feed.restart(client.current.ledger)
         self._controls.background.call_soon(partial(client.feed, feed))
         return self.await_admission()
+
+    def check_recipe(self, model: torch.nn.Module, optimizers: Sequence[Any]) -> None:
+        """Tell the host from now on if the script needs its own steps."""
+        self._recipe_check = RecipeCheck(self._controls, model, optimizers)
 
     def keep_local_steps(self, reason: str) -> None:
         """Ask for those from now on, so that no new or restored host begins lockstep again."""
@@ -237,7 +243,7 @@ class HostClient:
         self._report(self._with_times(self.chooser.sizes.capacity.model_copy(update=speeds)))
 
     def _report(self, capacity: Capacity) -> None:
-        doubt = "" if self.recipe_check is None else self.recipe_check.doubt()
+        doubt = "" if self._recipe_check is None else self._recipe_check.doubt()
         findings = {"expected_workers": self._expected_workers, "against_local_steps": doubt}
         self._vitals.capacity = capacity.model_copy(update=findings)
 

@@ -6,7 +6,6 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from enum import Enum, auto
-from functools import partial
 from typing import Any, NoReturn
 
 from anabranch.engines.departure import LEAVES_AS_ASKED, end_script
@@ -26,7 +25,6 @@ from anabranch.engines.optimizer import warm_start
 from anabranch.engines.optimizer.scalers import HiddenScalers
 from anabranch.engines.optimizer.scaling import shortened_warmup
 from anabranch.engines.optimizer.step import WHOLE, BatchPart, OptimizerStep
-from anabranch.engines.recipe_check import RecipeCheck
 from anabranch.engines.selection import may_precede_launch, note_finish
 from anabranch.engines.tracked_worker import TrackedWorker
 from anabranch.hook.brief import brief_run
@@ -127,8 +125,7 @@ class JobWorker:
         if rank_zero.client is not None and not self.is_lockstep:
             rank_zero.client.invariances = self.optimizer_step.try_invariance()
         if rank_zero.client is not None and script.strict and not script.own_data:  # Every site must train.
-            check = partial(RecipeCheck, model=session._model, optimizers=session._optimizers)
-            rank_zero.client.recipe_check = rank_zero.with_controls(check)
+            rank_zero.client.check_recipe(session._model, session._optimizers)
         self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
         if not self.complete and (counter := admission.find_counter()):
             self._memory_guard.note_counter(counter, is_first_step=self.step == script.start)
