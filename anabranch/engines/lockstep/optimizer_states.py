@@ -31,10 +31,11 @@ def pack_states(holders: Sequence[Stateful]) -> memoryview:
         return bytes(msgpack.packb(value, default=simplify, strict_types=True))
 
     def simplify(value: object) -> object:
-        if type(value) in (torch.Tensor, torch.nn.Parameter):
-            assert isinstance(value, torch.Tensor)
+        if isinstance(value, torch.Tensor):
+            value = value.detach().to("cpu", copy=True)
+        if type(value) is torch.Tensor:  # A subclass that is still one on the host has a format of its own.
             name = str(len(tensors))
-            tensors[name] = value.detach().to_dense().to("cpu", copy=True).contiguous()
+            tensors[name] = value.to_dense().contiguous()
             return msgpack.ExtType(_TENSOR, pack([name, value.sparse_dim() if value.is_sparse else 0]))
         if isinstance(value, tuple):
             return msgpack.ExtType(_TUPLE, pack(list(value)))
