@@ -32,8 +32,6 @@ LAUNCHED_FOR_A_RELEASE = [
     ("format_17_first.tar.xz", "half_loop_8.py", 0.2259),
     *RECORDED[:-2],
 ]
-# These hosts had not announced their last steps yet.
-ANNOUNCED_STEPS = {"format_16.tar.xz": 99, "format_17.tar.xz": 98}
 
 
 def unpack(archive, folder):
@@ -57,8 +55,9 @@ def test_the_host_resumes_the_second_job_and_keeps_the_first(tmp_path, archive):
     with up(tmp_path / "run", "--stay") as host:
         # `anabranch status` could still show what the earlier release has stored.
         wait_until_sync(lambda: from_page(host, "status")["leader"], "the host leads")
-        job = from_page(host, "status")["job"]
-        assert (job["step"], job["steps"]) == (ANNOUNCED_STEPS.get(archive, 100), 200)
+        # Some hosts had not announced their last steps yet, which a new leader soon does.
+        wait_until_sync(lambda: from_page(host, "status")["job"]["step"] == 100, "the host has all steps")
+        assert from_page(host, "status")["job"]["steps"] == 200
         assert host.end() == 0
     assert [job["state"] for job in jobs_in(tmp_path / "run")] == ["finished", "training"]
 
