@@ -1,7 +1,7 @@
 """Records this release for the tests of all later ones: `make record-release FORMAT=N`.
 
-It writes `format_N.tar.xz` with a host's folder in which a plain loop has done one job and a half, and
-`format_N_lockstep.tar.xz` with half a job in lockstep. It lists them in `releases.json`. A release that keeps the
+It writes `format_N.tar.xz` with a host's folder in which a plain loop has done one job and a half with local steps,
+and `format_N_lockstep.tar.xz` with half a job in lockstep. It lists them in `releases.json`. A release that keeps the
 format replaces those archives.
 """
 
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from anabranch._version import VERSION
 from anabranch.queue.protocol.messages import SCHEMA
-from tests.support.up import up
+from tests.support.up import LOCAL_STEPS, up
 
 HERE = Path(__file__).parent
 INDEX = HERE / "releases.json"
@@ -51,7 +51,7 @@ def write_run_folders(number):
     """Return the held-out losses of the finished job, and of the one in lockstep if nothing interrupts it."""
     train(f"format_{number}_lockstep.tar.xz", ["0.02"], *LOCKSTEP, interrupts="0.02")
     return {
-        "loss": train(f"format_{number}.tar.xz", ["0.01", "0.02"], interrupts="0.02"),
+        "loss": train(f"format_{number}.tar.xz", ["0.01", "0.02"], *LOCAL_STEPS, interrupts="0.02"),
         "lockstep_loss": train(None, ["0.02"], *LOCKSTEP, interrupts=None),
     }
 
