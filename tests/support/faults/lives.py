@@ -434,10 +434,17 @@ def zygote() -> Iterator[Zygote]:
             life.child.wait(PATIENCE_S)
 
 
+# Triton's bindings list their objects when a process exits, which would push its last error out of sight.
+_LEAK_REPORT = ("nanobind: ", " - leaked ", " - ... skipped", "See https://nanobind")
+
+
 def last_words(directory: Path) -> str:
     """The end of what the lives logged, for a failure's message."""
     path = directory / LOG_NAME
-    return "\n".join(path.read_text(errors="replace").splitlines()[-30:]) if path.exists() else "(no log)"
+    if not path.exists():
+        return "(no log)"
+    lines = path.read_text(errors="replace").splitlines()
+    return "\n".join([line for line in lines if not line.startswith(_LEAK_REPORT)][-30:])
 
 
 # --- a run that is compared at its end ----------------------------------------------------------------------
