@@ -111,14 +111,22 @@ def is_worth_a_change(situation: Situation, present_s: float, other_s: float, fa
     return present_s > factor * other_s and batches_left * (present_s - other_s) > NOTICEABLE_S
 
 
-def best_forecast(situation: Situation, exchange: ExchangeProfile, kept: Collection[int] = ()) -> LockstepForecast:
-    """Prefer all workers, since any replica can take over without a loss. Those that are `kept` train in any case."""
+def best_forecast(
+    situation: Situation, exchange: ExchangeProfile, kept: Collection[int] = (), spares: Collection[int] = ()
+) -> LockstepForecast:
+    """Prefer all workers, since any replica can take over without a loss. Those that are `kept` train in any case.
+
+    The present `spares` return only if they do not slow the steps, however few of those are left.
+    """
     everyone = forecast(situation, exchange, situation.workers)
     # An unchanged loop's spare would stand still between two snapshots, and so miss its script's pauses.
     if not situation.job.allows_spares or situation.job.recipe.is_unchanged_loop:
         return everyone
     groups = dict.fromkeys(frozenset([*kept, *group]) for group in search.groups_of(situation))
     best = min((forecast(situation, exchange, group) for group in groups), key=lambda one: one.batch_s)
+    is_no_change = everyone.parts.keys() - best.parts.keys() <= set(spares)
+    if is_no_change and everyone.batch_s > MARGIN * best.batch_s:
+        return best
     return best if is_worth_a_change(situation, everyone.batch_s, best.batch_s, MARGIN) else everyone
 
 

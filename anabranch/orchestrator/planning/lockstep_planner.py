@@ -50,10 +50,13 @@ class LockstepPlanner:
             self._kept_at = now
             return Planned(JobPlan(spares=() if self._is_cheap_to_try(situation, untried, now) else untried))
         exchange = self._exchange(situation)
-        best = lockstep.best_forecast(situation, exchange)
+        retired_before = self._state.plan.spares
+        best = lockstep.best_forecast(situation, exchange, spares=retired_before)
         if replicas <= best.parts.keys() or not replicas <= speeds.keys():
             self._kept_at = now
-        chosen = best if now - self._kept_at > PATIENCE_S else lockstep.best_forecast(situation, exchange, replicas)
+        chosen = best
+        if now - self._kept_at <= PATIENCE_S:
+            chosen = lockstep.best_forecast(situation, exchange, replicas, retired_before)
         spares = tuple(sorted(situation.workers.keys() - chosen.parts.keys()))
         plan = JobPlan(
             spares=spares,
@@ -61,7 +64,7 @@ class LockstepPlanner:
             measured_speedup=self._measurements.speedup(self._state, self._job, 0.0),
             local_because=self._reason_for_local_steps(situation, exchange, best, now),
         )
-        retired = set(spares) - set(self._state.plan.spares)
+        retired = set(spares) - set(retired_before)
         if self._expects_workers(situation, now):  # They would share the host's link with these.
             return Planned(replace(plan, spares=tuple(sorted({*spares, *untried}))))
         if not retired or plan.local_because:

@@ -39,6 +39,17 @@ def test_a_slow_link_ends_lockstep_before_any_gradient_has_crossed_it(fleet_of):
     assert "far trains in lockstep" not in fleet.host.log.read_text()
 
 
+def test_a_trainer_with_another_optimizer_keeps_its_own_steps_on_a_slow_link(fleet_of):
+    fleet = fleet_of(model="regression", width=1000, steps=200, arguments={"optim": "adagrad"})
+    fleet.start("near", cues={"5": "mark, join far-may-have-come"}, **PACED)
+    fleet.await_mark("near")
+    fleet.start("far", link="&max_upload=8Mbit", **PACED)
+    fleet.until(lambda: "training a job" in fleet.output_of("far"), "far has joined")
+    fleet.mark("far-may-have-come")
+    fleet.expect_the_model_of_the_script_alone("near", "far")
+    assert "local steps" not in fleet.host.log.read_text()
+
+
 def test_the_last_worker_leaves_its_state_to_the_job(fleet_of):
     fleet = fleet_of(steps=60)
     fleet.start("first", cues={"27": "SIGTERM"})
