@@ -150,11 +150,11 @@ def _obstacles(controls: Controls, trained: Trained, *, fits_lockstep: bool) -> 
     options = launched()
     synchronized = set(map(id, controls.store.parameters))
     optimized = (one for optimizer in trained.optimizers for one in parameters_of(optimizer))
+    must_compute_all = options is not None and options.obstacle not in ("", Obstacle.OWN_STEPS.name)
     return {
         "has a single batch in each step, which must stay whole": not fits_lockstep,
         "trains a tensor outside its model": any(p.requires_grad and id(p) not in synchronized for p in optimized),
-        "must compute all of its batches": options is not None
-        and options.obstacle not in ("", Obstacle.OWN_STEPS.name),
+        "must compute all of its batches": must_compute_all,
     }
 
 
@@ -181,25 +181,13 @@ def _enter(
         has_own_batches=source is not None and source.has_own_batches,
     )
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
-    is_averaged = settings.measures_rates and all(responses)
-    summary = summarize(responses) if settings.measures_rates else ""
     grain = limits.even_part if follows_loader and pace.accumulation == 1 else batch
     recipe_check = RecipeCheck(controls, trained.model, trained.optimizers)
     has_whole_steps = grain >= batch * pace.accumulation
     fits_lockstep = not has_whole_steps or (follows_loader and _needs_own_steps(controls, recipe_check))
     method = choose_method(controls, _obstacles(controls, trained, fits_lockstep=fits_lockstep))
     brief_run.note(grain=grain)
-    own = JobRecipe(
-        steps=0,
-        batch=batch,
-        seed=script.seed,
-        averaged=is_averaged,
-        sliced=True,
-        response=summary,
-        plain=settings.measures_rates,
-        accumulation=pace.accumulation,
-        **method._asdict(),
-    )
+    own = _recipe_of(script, pace, method, responses, measures_rates=settings.measures_rates)
     link = RunLink(controls)
     examples = max(1, len(script.loader.dataset))
     status = _enter_job(session, link, own, limits, pace, examples)
@@ -225,6 +213,28 @@ def _enter(
         has_whole_steps,
         lockstep,
         _reason_against(method, own, status.recipe),
+    )
+
+
+def _recipe_of(
+    script: Script,
+    pace: ScriptPace,
+    method: Method,
+    responses: list[OptimizerResponse | None],
+    *,
+    measures_rates: bool,
+) -> JobRecipe:
+    """Describe the job that this script would declare."""
+    return JobRecipe(
+        steps=0,
+        batch=script.loader.batch_size,
+        seed=script.seed,
+        averaged=measures_rates and all(responses),
+        sliced=True,
+        response=summarize(responses) if measures_rates else "",
+        plain=measures_rates,
+        accumulation=pace.accumulation,
+        **method._asdict(),
     )
 
 
