@@ -41,10 +41,18 @@ def test_a_mere_mention_does_not_count(is_used, source):
 
 @pytest.mark.parametrize("library", TRAINERS)
 def test_a_trainer_counts_only_if_it_is_imported_and_called(is_used, library):
-    assert is_used("SFTTrainer(model).train()", imported=[library])
+    assert is_used("SFTTrainer(model).fit()", imported=[library])
     assert not is_used("SFTTrainer(model).train()")
     assert not is_used("# SFTTrainer(model).train()", imported=[library])
     assert not is_used("'Unlike Trainer(model), this is a loop.'", imported=[library])
+
+
+def test_a_trainer_that_never_trains_does_not_count(is_used):
+    function = "def tune(model):\n    Trainer().fit(model)\n"
+    assert not is_used(function, imported=TRAINERS)
+    assert is_used(function, "from helpers import tune", imported=TRAINERS)
+    assert is_used(f"@app.command()\n{function}", imported=TRAINERS)
+    assert not is_used("Trainer().predict(model)", imported=TRAINERS[1:])
 
 
 @pytest.mark.parametrize(("bases", "counts"), [("", False), ("(nn.Module)", False), ("(pl.Trainer)", True)])
