@@ -30,7 +30,10 @@ ANSWER_S = 60.0  # for logging in and the first script
 _SHELL = ("sh", "-c", 'read -r n && eval "$(dd bs=1 count=$n 2>/dev/null)"')
 # The input ends when the launcher does, and the script's processes then end too.
 _END_WITH_LAUNCHER = "exec 3<&0 </dev/null; (cat <&3; kill -TERM -$$ || kill $$) >/dev/null 2>&1 &\n"
-_OPTIONS = "BatchMode=yes ConnectTimeout=15 ServerAliveInterval=5 ServerAliveCountMax=4 RemoteCommand=none"
+_OPTIONS = (
+    "BatchMode=yes ConnectTimeout=15 ServerAliveInterval=5 ServerAliveCountMax=4 RemoteCommand=none "
+    "ForwardAgent=no ForwardX11=no"  # Whoever controls a machine could use the user's keys or screen.
+)
 _READY = "anabranch: connected"
 _SSH_FAILED = 255
 _MIN_BLOCK_BYTES = 700  # These two are rsync's own limits.

@@ -1,4 +1,4 @@
-"""Recognizes the files that hold a secret: keys, and any small file with a value that the launch does not pass on."""
+"""Recognizes the files that hold a secret: keys, and any file with a value that the launch does not pass on."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ import hashlib
 import os
 import re
 from array import array
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from anabranch._util.text import unicode_encoding
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import user_state
 from anabranch.launch.ssh.packaging import variables
 
-MAX_SEARCHED_BYTES = 1 << 20
+PART_BYTES = 1 << 20  # A larger file is searched in parts, and remembered by itself.
+OVERLAP_BYTES = 1 << 14
 MIN_REMEMBERED_FILES = 20
 
 _KEYS = re.compile(
@@ -50,6 +52,17 @@ def is_key(path: Path) -> bool:
     return False
 
 
+def _parts_of(path: Path) -> Iterator[bytes]:
+    """Yield a text in overlapping parts. Weights and other binary files have any settings at their beginning."""
+    with path.open("rb") as file:
+        part = file.read(PART_BYTES)
+        yield part
+        is_text = b"\0" not in part or not unicode_encoding(part).startswith("utf-8")
+        while is_text and (more := file.read(PART_BYTES)):
+            part = part[-OVERLAP_BYTES:] + more
+            yield part
+
+
 @dataclass
 class WithheldSecrets:
     """The secrets of this machine that a launch does not pass on, each with a name that may be shown."""
@@ -81,15 +94,16 @@ class WithheldSecrets:
     def in_file(self, path: Path, status: os.stat_result) -> str:
         """Name a secret that the file holds, or return ""."""
         name = self._files.get((status.st_dev, status.st_ino), "")
-        if name or status.st_size > MAX_SEARCHED_BYTES or path.suffix.lower() in _MEDIA:
+        if name or path.suffix.lower() in _MEDIA:
             return name
-        if path.name in variables.HUB_TOKEN_FILES:  # The script itself may set HF_HOME.
+        # The script itself may set HF_HOME.
+        if path.name in variables.HUB_TOKEN_FILES and status.st_size <= PART_BYTES:
             tokens = _HUB_TOKEN.findall(path.read_bytes())
             if any(token.decode() not in self._passed for token in tokens):
                 return "HF_TOKEN"
         if not (self._values or self._assignments):
             return ""
-        return self.in_data(path.read_bytes())
+        return next(filter(None, map(self.in_data, _parts_of(path))), "")
 
     def in_data(self, data: bytes) -> str:
         """Name a secret that these bytes contain, or return ""."""
@@ -131,7 +145,7 @@ class SecretSearch:
     """Finds the files with a key or a withheld secret.
 
     Reading a dataset's labels at every launch would take long. The user's state folder therefore has a digest of each
-    large folder that was clean, which covers its files' times of change and the secrets that were sought.
+    large folder or file that was clean, which covers the times of change and the secrets that were sought.
     """
 
     def __init__(self, root: Path, secrets: WithheldSecrets | None) -> None:
@@ -142,8 +156,16 @@ class SecretSearch:
 
     def in_folder(self, folder: Path, files: Mapping[str, os.stat_result]) -> dict[str, str]:
         """Return the secret files by their names, each with its variable, or with "" for a key."""
+        large = {name: status for name, status in files.items() if status.st_size > PART_BYTES}
+        small = {name: status for name, status in files.items() if name not in large}
+        found = self._in_group(folder, small, is_remembered=len(small) >= MIN_REMEMBERED_FILES)
+        for name, status in large.items():  # An edit of the script beside it must not make it be read again.
+            found |= self._in_group(folder, {name: status}, is_remembered=True)
+        return found
+
+    def _in_group(self, folder: Path, files: Mapping[str, os.stat_result], *, is_remembered: bool) -> dict[str, str]:
         digest = ""
-        if len(files) >= MIN_REMEMBERED_FILES:
+        if is_remembered:
             searched = [VERSION, self._secrets and self._secrets.describe(), folder, "/".join(files)]
             changed_ns = array("q", [status.st_ctime_ns for status in files.values()])
             digest = hashlib.sha256(ascii(searched).encode() + changed_ns.tobytes()).hexdigest()

@@ -16,11 +16,17 @@ _LOGIN_PROBLEMS = {
     "Host key verification failed": "its host key is unknown. Run `{ssh}` once, and check the key that it shows",
     "Permission denied": "the login was refused. `{ssh}` must work without a prompt, so add your key to ssh-agent",
 }
+_SESSION_REFUSED = "Session open refused by peer"
 _RSYNC_STREAM_ERRORS = (10, 12)  # exit statuses
 
 
 def login_problem(errors: str, ssh_command: str) -> str:
     """Explain a failure of ssh that waiting cannot fix, or return ""."""
+    if _SESSION_REFUSED in errors and "Permission denied" in errors:  # ssh has tried a further login in vain.
+        return (
+            "its SSH server allows no further command on your shared connection. Each GPU takes one, and the "
+            "launcher up to four more. End other commands there, pass --per-machine, or raise MaxSessions of sshd"
+        )
     for sign, problem in _LOGIN_PROBLEMS.items():
         if sign in errors:
             return problem.format(ssh=ssh_command)
