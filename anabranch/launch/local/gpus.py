@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 QUERY = "index,driver_version,memory.used,memory.total,utilization.gpu,uuid"
 #: A desktop stays below both limits.
@@ -50,10 +50,30 @@ class Gpu:
 
 
 def assigned(installed: Sequence[Gpu], visible: str | None) -> list[str]:
-    """Return the names of the GPUs that CUDA_VISIBLE_DEVICES allows. `visible` is None if that is not set."""
+    """Return the names of the GPUs that CUDA_VISIBLE_DEVICES allows. `visible` is None if that is not set.
+
+    Like CUDA, this ignores all entries from the first one that names no GPU.
+    """
     if visible in (None, "all") or not installed:
         return [gpu.index for gpu in installed]
-    return re.findall(r"(?<![\w-])\w[\w/-]*", visible or "")
+
+    def exists(name: str) -> bool:
+        return name.startswith("MIG-") or any(gpu.has_name(name) for gpu in installed)
+
+    return list(takewhile(exists, dict.fromkeys(map(str.strip, (visible or "").split(",")))))
+
+
+def largest(installed: Sequence[Gpu], names: Sequence[str]) -> str:
+    """Return the first of the named GPUs with the most memory, or "". A smaller one may be an old display card."""
+    return max(names, key=lambda name: sum(gpu.total_mib for gpu in installed if gpu.has_name(name)), default="")
+
+
+def variables_for(names: str, *, are_users: bool) -> dict[str, str]:
+    """Return the variables that show a process these GPUs.
+
+    nvidia-smi counts them along the bus. Indices that `are_users` keep the order that they have without Anabranch.
+    """
+    return {"CUDA_VISIBLE_DEVICES": names} | ({} if are_users else {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"})
 
 
 def busy(installed: Sequence[Gpu], names: Sequence[str]) -> dict[str, str]:

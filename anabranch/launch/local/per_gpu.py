@@ -56,7 +56,7 @@ def free_gpus(notify: Notify) -> list[str]:
 
 
 def variables_for(gpu: str) -> dict[str, str]:
-    return {"CUDA_VISIBLE_DEVICES": gpu, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+    return gpus.variables_for(gpu, are_users=os.environ.get("CUDA_VISIBLE_DEVICES", "all") != "all")
 
 
 @dataclass

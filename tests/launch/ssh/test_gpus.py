@@ -10,6 +10,7 @@ from rich.console import Console
 
 from anabranch.hook import guards, marks
 from anabranch.hook.options import LaunchOptions, note_start, writes_for_its_machine
+from anabranch.launch.local.gpus import variables_for
 from anabranch.launch.ssh.display import screen
 from anabranch.launch.ssh.display.activity import MachineActivity
 from anabranch.launch.ssh.launch_folder import LaunchRecord
@@ -47,6 +48,8 @@ def machine_with(visible="all", chosen=None, name="m"):
         ("3", None, {}, {"m": None}),
         ("3", None, {"per_gpu": True}, {"m.gpu0": "3"}),
         ("0", "1,2", {}, {"m.gpu0": "1", "m.gpu1": "2"}),
+        ("0", "1,4,2", {}, {"m": None}),
+        ("0,-1,3", None, {}, {"m": None}),
     ],
 )
 def test_each_assigned_and_free_gpu_gets_a_worker(visible, chosen, options, workers):
@@ -55,9 +58,24 @@ def test_each_assigned_and_free_gpu_gets_a_worker(visible, chosen, options, work
     assert [slot.is_tentative for slot in slots] == [len(slots) > 1] * len(slots)
 
 
-@pytest.mark.parametrize(("visible", "gpus"), [("", GPUS), ("-1", GPUS), ("0", "@gpu NVIDIA-SMI has failed\n")])
+@pytest.mark.parametrize(
+    ("visible", "gpus"), [("", GPUS), ("-1", GPUS), ("NoDevFiles", GPUS), ("0", "@gpu NVIDIA-SMI has failed\n")]
+)
 def test_hidden_gpus_do_not_count(visible, gpus):
     assert not probe.read(SAID.format(visible, gpus)).has_gpu
+
+
+def test_a_display_card_does_not_choose_the_build_of_torch():
+    cards = "@gpu 0, 580.1, 100, 2048, 0, GPU-aa\n@gpu 1, 580.1, 0, 32000, 0, GPU-bb\n"
+    assert probe.read(SAID.format("all", cards)).trial_gpu == "1"
+
+
+@pytest.mark.parametrize(
+    ("visible", "chosen", "is_by_bus"), [("all", None, True), ("0,3", None, False), ("all", "3", False)]
+)
+def test_the_users_indices_keep_their_meaning(visible, chosen, is_by_bus):
+    are_users = machine_with(visible, chosen).info.are_gpus_named
+    assert ("CUDA_DEVICE_ORDER" in variables_for("3", are_users=are_users)) is is_by_bus
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from typing import Any
 from anabranch._util.values import list_some
 from anabranch._version import OLDEST_PYTHON
 from anabranch.errors import ConnectionLost, MachineFailed
+from anabranch.launch.local.gpus import variables_for
 from anabranch.launch.ssh.connection.shell import MachineShell
 from anabranch.launch.ssh.connection.subprocesses import last_line, output_of
 from anabranch.launch.ssh.display.activity import MachineActivity
@@ -150,7 +151,8 @@ class Installer:
         """Return shell commands after which a probe sees the GPU as a worker will."""
         variables = {name: value for name, value in self.variables().items() if name.startswith(_ROCM_PREFIXES)}
         if self.info.free_gpus:
-            variables = {"CUDA_VISIBLE_DEVICES": self.info.free_gpus[0], "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+            gpu = self.info.trial_gpu if self.info.trial_gpu in self.info.free_gpus else self.info.free_gpus[0]
+            variables = variables_for(gpu, are_users=self.info.are_gpus_named)
         return "".join(f"export {name}={quote(value)}\n" for name, value in variables.items())
 
     async def _describe(self, python: str, typed: str) -> PythonEnvironment:

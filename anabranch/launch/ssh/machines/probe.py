@@ -46,6 +46,8 @@ class MachineInfo:
     has_rsync: bool  # and a login that prints nothing, as rsync needs
     gpus: list[str]  # of NVIDIA that are assigned to the user, as CUDA_VISIBLE_DEVICES names them
     busy_gpus: dict[str, str]  # those of them that somebody is using, each with its load
+    are_gpus_named: bool  # by the user's or the login's CUDA_VISIBLE_DEVICES
+    trial_gpu: str  # the free one on which a build of torch must run, or ""
     driver: str
     backend: Backend | None  # by which torch would use its GPUs
     gpu_models: list[str]  # Machines that share a home folder may need different builds of torch.
@@ -105,6 +107,8 @@ def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True
         has_rsync="rsync" in values and output.startswith("\n@folder"),
         gpus=assigned,
         busy_gpus=busy,
+        are_gpus_named=(values["visible"] if chosen_gpus is None else chosen_gpus) != "all",
+        trial_gpu=gpus.largest(installed_gpus, free),
         driver=installed_gpus[0].driver if installed_gpus else "",
         backend=backend,
         gpu_models=sorted({value.strip() for key, value in pairs if key == "model"}),

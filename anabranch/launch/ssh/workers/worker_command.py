@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass, field
 
+from anabranch.launch.local import gpus
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.machines.remote_process import StartRequest
@@ -56,8 +57,7 @@ class WorkerCommand:
         variables |= self.folder.variables()
         variables[URL_VARIABLE] = ""
         if self.slot.gpus is not None:
-            variables["CUDA_VISIBLE_DEVICES"] = self.slot.gpus
-            variables["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
+            variables |= gpus.variables_for(self.slot.gpus, are_users=self.machine.info.are_gpus_named)
         return variables
 
     def _options(self, is_restart: bool) -> list[str]:
