@@ -2,7 +2,7 @@
 
 A trainer that found its own outputs would take another path than the other workers: it might resume from them, refuse
 its output folder, or choose another one. `launch/ssh/remote/restart.py` therefore moves them to the folder `earlier`
-in the worker's own. Files are only ever renamed, so each is in one of its two places however a process ends.
+in the worker's own. Each file is in one of its two places however a process ends.
 
 This module needs only the standard library.
 """
@@ -13,19 +13,24 @@ import inspect
 import json
 import math
 import os
+import re
 import shutil
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from anabranch._util.files import write_atomically
-from anabranch.hook import marks
+from anabranch.hook import marks, timeline
 from anabranch.hook.file_layout import FileLayout
 from anabranch.hook.file_stamps import files_in, is_unchanged
 from anabranch.hook.machine_paths import is_log
 
 _FOLDER = "earlier"
 _ORIGINALS = "earlier-originals"  # the stamps of the project's own files, which have taken the places of some
+_TABLES = (".csv", ".tsv", ".jsonl", ".txt")
+_TIME = re.compile(rb"\d{4}-\d\d-\d\d[T ][\d:.,]+|\b1\d{9}(\.\d+)?")  # at which a row was written
+_NUMBER = re.compile(rb"(?<![\w@/-])\d")
 _TRAINER = "trainer"  # This folder has a file for each job that the script has finished, named by their order.
 
 
@@ -68,7 +73,10 @@ def put_back_for_job(own_folder: str, index: int) -> None:
 
 
 def put_back(own_folder: str, until_ns: float = math.inf, *, with_logs: bool = True) -> None:
-    """Return the files whose places the script has not taken again. The others stay until the launch is over."""
+    """Return the files whose places the script has not taken again, and the rows that its tables lack.
+
+    The other files stay until the launch is over.
+    """
     aside = dict(files_in(f"{own_folder}/{_FOLDER}"))
     if not aside:
         return
@@ -80,6 +88,36 @@ def put_back(own_folder: str, until_ns: float = math.inf, *, with_logs: bool = T
         if is_due and _is_free(path, originals.get(path, [])):
             with suppress(FileExistsError, IsADirectoryError, NotADirectoryError):  # Its folder is a file now.
                 _move(f"{own_folder}/{_FOLDER}/{name}", path)
+    if with_logs:
+        _complete_tables(own_folder)
+
+
+def _complete_tables(own_folder: str) -> None:
+    """A restarted script makes none of the job's earlier evaluations, and so appends no rows for them."""
+    layout = FileLayout.read(own_folder)
+    for name in {event.name for event in timeline.events(own_folder) if event.kind == timeline.APPENDED}:
+        table = Path(layout.path_of(name))
+        earlier = Path(f"{own_folder}/{_FOLDER}{str(table).removeprefix(layout.tree)}")
+        if name.endswith(_TABLES) and earlier.is_file() and table.is_file():
+            rows = _joined(earlier.read_bytes(), table.read_bytes())
+            if rows is not None:
+                write_atomically(table, rows)
+                earlier.unlink()
+
+
+def _joined(earlier: bytes, later: bytes) -> bytes | None:
+    """Return the earlier rows and then the new ones, or None if the later table lacks none or has other columns."""
+    before = [line for line in earlier.splitlines(keepends=True) if line.endswith(b"\n")]
+    after = later.splitlines(keepends=True)
+    known = Counter(_TIME.sub(b"", line) for line in before)
+    new = []
+    for line in after:
+        row = _TIME.sub(b"", line)
+        known[row] -= 1
+        if known[row] < 0:
+            new.append(line)
+    has_other_header = bool(before and new) and new[0] is after[0] and not _NUMBER.search(after[0] + before[0])
+    return None if has_other_header or not +known else b"".join([*before, *new])
 
 
 def clear(own_folder: str) -> None:

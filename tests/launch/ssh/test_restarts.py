@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.hook import earlier_files, marks
+from anabranch.hook import earlier_files, marks, timeline
 from anabranch.launch.ssh.packaging import project
 from anabranch.launch.ssh.remote import folder, inventory, restart
 from tests.support.placed_worker import Worker
@@ -147,3 +147,25 @@ def test_a_new_launch_gets_nothing_that_was_set_aside(worker):
     worker.start("2")
     join(worker)
     assert not list(Path(worker.place).rglob("checkpoint-4"))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "result"),
+    [
+        ("20,0.9\n40,0.8\n60,0.", "60,0.7\n", "20,0.9\n40,0.8\n60,0.7\n"),
+        ("step,top1\n20,0.9\n", "step,top1\n40,0.8\n", "step,top1\n20,0.9\n40,0.8\n"),
+        ("2027-01-01 10:00:00,20\n", "2027-01-01 10:05:00,20\n2027-01-01 10:06:00,40\n", None),
+        ("step,loss\n20,0.9\n", "step,loss,error\n20,0.9,\n", None),
+    ],
+    ids=["rows", "header", "written anew", "other columns"],
+)
+def test_a_table_keeps_the_rows_that_the_script_does_not_append_again(worker, earlier, later, result):
+    join(worker)
+    write(worker.project, {"out/table.csv": earlier, "out/rewritten.csv": earlier})
+    timeline.add(worker.place, timeline.APPENDED, "out/table.csv")
+    begin_afresh(worker)
+    join(worker)
+    write(worker.project, {"out/table.csv": later, "out/rewritten.csv": later})
+    earlier_files.put_back(worker.place)
+    assert (worker.project / "out/table.csv").read_text() == (result or later)
+    assert (worker.project / "out/rewritten.csv").read_text() == later
