@@ -26,7 +26,15 @@ class Planned:
 
 
 def planned(
-    start: Path, command=("python", "train.py"), *, here=None, sent=(), packages="", sends_logins=False, **more
+    start: Path,
+    command=("python", "train.py"),
+    *,
+    here=None,
+    sent=(),
+    packages="",
+    sends_logins=False,
+    inputs=None,
+    **more,
 ) -> Planned:
     """`here` describes the script's environment, and `more` are fields of the plan."""
     folders = preparation.locate(start, is_only_this_folder=False)
@@ -43,6 +51,7 @@ def planned(
             sent=sent,
             package_options=PackageOptions(packages),
             sends_logins=sends_logins,
+            inputs=inputs,
         )
     folder.unlock()
     return Planned(folder, plan, "\n".join(said))

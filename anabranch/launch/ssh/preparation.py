@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 
 from anabranch._util.system import locks
 from anabranch._util.values import list_some
 from anabranch.errors import UsageError
-from anabranch.hook.file_stamps import stamp
+from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_stamps import files_in, stamp
 from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.launch.ssh import release, succession
 from anabranch.launch.ssh.connection.address import LOCAL, Address
@@ -28,10 +30,12 @@ from anabranch.launch.ssh.packaging import (
     versions,
 )
 from anabranch.launch.ssh.packaging.local_environment import PythonEnvironment
-from anabranch.launch.ssh.packaging.named_paths import Inputs
+from anabranch.launch.ssh.packaging.named_paths import Inputs, belongs_to_machine
 from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from anabranch.launch.ssh.packaging.secret_files import WithheldSecrets
 from anabranch.launch.ssh.phrases import option
+
+MAX_NAMED_PATHS = 20  # in a remedy. --trust approves any number.
 
 
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -278,6 +282,7 @@ def _fill(
             files.names_its_root = any(name in text for _, text in texts for name in files.root_names)
             decided = {*record.variables, *record.settings, *record.withheld_logins, *ignored}
             _check_variables(files.variables_read(launch_folder.code_copy, os.environ), decided)
+            _check_shell_paths(launch_folder.root, record, files)
             if not record.setup:
                 packages.check_local_only(record.packages, local_env, is_imported)
         folders = ProjectFolders(launch_folder.root, record.subfolder)
@@ -301,4 +306,30 @@ def _check_variables(read: Mapping[str, str], decided: Collection[str]) -> None:
         raise UsageError(
             f"{read[first]} reads the variable {first}, which is set here but would not be on the machines.{others} "
             f"Pass it on with {option('--env', undecided)}, or leave it out with {option('--ignore', undecided)}"
+        )
+
+
+def _check_shell_paths(root: Path, record: LaunchRecord, files: project.Project) -> None:
+    """A shell goes on without a file that it looks for, and nothing on the machines would notice."""
+    left_out = [str(root / name) for name in files.ignored]
+    left_out += [named.path for named in files.inputs.pending if not Path(named.path).is_relative_to(root)]
+    excused = [*files.inputs.accepted, *(str(root / name) for name in files.outputs)]
+    keys = {str(root / name) for name in files.keys}
+
+    def is_lacking(path: str) -> bool:
+        if is_within(path, excused) or belongs_to_machine(path, root):
+            return False
+        if path in keys:
+            return variables.has_unpassed_settings(path, record.variables)
+        name = path.removeprefix(f"{root}/")
+        has_content = os.path.isfile(path) or any(files_in(path))
+        return name not in files.files and has_content and is_within(path, left_out)
+
+    lacking = list(islice(filter(is_lacking, files.inputs.of_shell), MAX_NAMED_PATHS))
+    if lacking:
+        typed = [files.as_typed(path.removeprefix(f"{root}/")) for path in lacking]
+        raise UsageError(
+            f"{files.inputs.of_shell[lacking[0]]} looks for {list_some(typed)}, which the machines would lack, so it "
+            f"could train something else than here. Add `{option('--send', typed)}`, or accept the difference with "
+            f"`{option('--ignore', typed)}`"
         )

@@ -168,6 +168,21 @@ def test_the_variables_that_the_project_reads_are_found(root):
     assert set(found.variables_read(root, dict.fromkeys(names, "1"))) == {"LR", "SEED", "EPOCHS", "WIDTH"}
 
 
+@pytest.mark.parametrize(
+    ("environment", "settings"),
+    [
+        ({"BATCH_SIZE": "4", "OUTPUT_DIR": "b", "DTYPE": "bf16", "TRAIN_FLAGS": "--a", "DB_HOST": "db"}, None),
+        ({"RANK": "8", "LANGUAGE": "de", "TEMP": "0.7", "USE_CACHE": "0", "USE_PROXY": "1"}, None),
+        ({"RANK": "0", "WORLD_SIZE": "1", "TEMP": "/tmp", "MY_CACHE": "~/c", "CFLAGS": "-O2", "USER": "me"}, set()),
+    ],
+)
+def test_only_a_variable_that_describes_the_machine_is_excused(root, environment, settings):
+    write(root, "train.py", text="".join(f"os.getenv('{name}')\n" for name in environment))
+    found = file_choice.choose(root, ["python"])
+    found.copied = set(found.files)
+    assert set(found.variables_read(root, environment)) == (set(environment) if settings is None else settings)
+
+
 def test_an_absolute_path_into_the_project_names_a_file_to_send(root):
     assert sent(root, f"--data={root}/data/a.csv") == USUAL | {"data/a.csv"}
 

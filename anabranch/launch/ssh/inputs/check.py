@@ -24,7 +24,7 @@ from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import files_in, stamp
 from anabranch.hook.machine_paths import is_weights
 from anabranch.launch.ssh.context import LaunchContext
-from anabranch.launch.ssh.inputs import copies, settings_text
+from anabranch.launch.ssh.inputs import copies
 from anabranch.launch.ssh.inputs.copies import Counterpart
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.packaging import returned, variables
@@ -39,7 +39,6 @@ _DESCRIPTION = re.compile(r"(?<![a-z])(config|args|hparams|opts?|info|state|meta
 _NUMBERED_RUN = re.compile(r"(\d|/(exp|run|train))$")
 #: Libraries look for these in all folders above a script.
 _MARKERS = ("pyproject.toml", "setup.py", "setup.cfg", "requirements.txt", "__init__.py")
-_ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)\s*=(.*)", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -136,9 +135,7 @@ class _Comparison:
         if is_outside and ("--own-data" in self._record.options or os.path.basename(path) in _MARKERS):
             return False
         if any(is_key(above) for above in (Path(path), *Path(path).parents) if not self._root.is_relative_to(above)):
-            # A script without its login fails by itself, but a `.env` may hold settings too.
-            assigned = dict(_ASSIGNMENT.findall(settings_text.read(path))) if ".env" in os.path.basename(path) else {}
-            return bool(set(variables.scripts_own(assigned)) - self._record.variables.keys())
+            return variables.has_unpassed_settings(path, self._record.variables)
         return True
 
     def _was_sent(self, note: Sought, path: str) -> bool:

@@ -18,7 +18,7 @@ from pathlib import Path
 from anabranch.hook.file_layout import is_within
 from anabranch.hook.file_stamps import files_in
 from anabranch.launch.ssh.connection.address import LOCAL
-from anabranch.launch.ssh.inputs import earlier_outputs, settings_text, tool_settings
+from anabranch.launch.ssh.inputs import earlier_outputs, settings_text, shell_paths, tool_settings
 from anabranch.launch.ssh.inputs.settings_text import LISTS, SETTINGS, WRAPPERS, Value
 from anabranch.launch.ssh.packaging import command as commands
 from anabranch.launch.ssh.packaging import file_choice, variables
@@ -152,6 +152,11 @@ class _Search:
             self._arguments.setdefault(commands.plain_name(key), value)
             self._take(Value(key, value, value), _Source("the command", self._start))
         self._arguments.pop("", None)
+        program = os.path.basename(words[0])
+        if program == "make":
+            self._take_shell_paths("Makefile", settings_text.read(os.path.join(self._start, "Makefile")))
+        elif program in ("sh", "bash", "zsh", "dash"):
+            self._take_shell_paths("the command", "\n".join(words[1:]))
         tools = ["torch", os.path.basename(words[0]).lower(), *_IMPORT.findall(text.lower())]
         read = variables.read_in(text) | set(re.findall(r"""["']([A-Z_\d]+)["']""", text))
         for name in sorted(self._passed | self._exported):
@@ -172,6 +177,12 @@ class _Search:
         self.inputs.spellings[tool.base] = tool.base
         self._take(Value("output", tool.output, tool.output), _Source(tool.path, self._start, is_certain=False))
 
+    def _take_shell_paths(self, name: str, code: str) -> None:
+        for path in shell_paths.sought_in(code, self._start, self._environment):
+            self.inputs.of_shell.setdefault(path, name)
+            relative = os.path.relpath(path, self._start)  # An absolute one would count as written in the script.
+            self._take(Value("path", relative, relative), _Source(name, self._start))
+
     def _take_variable(self, name: str) -> None:
         value = self._environment.get(name, "")
         if not variables.scripts_own({name: value}):
@@ -188,6 +199,8 @@ class _Search:
         own = {value.key: value.text for value in reversed(values) if value.key not in value.text.partition("$")[2]}
         known = ChainMap(self._arguments, own, self._environment)
         name = self._shown(path)
+        if path.endswith(WRAPPERS):
+            self._take_shell_paths(name, settings_text.read(path))
         is_code = path.endswith(".py")
         names_a_path = False
         for value in dict.fromkeys(values):

@@ -43,6 +43,7 @@ class Inputs(BaseModel):
     former_trees: list[str] = []  # `LaunchRecord.trees` of the launches that have written its checkpoint
     accepted: list[str] = []  # the paths of --ignore, which may differ on the machines
     cut_short: list[str] = Field(default=[], exclude=True)  # files that may name more paths than were read
+    of_shell: dict[str, str] = Field(default={}, exclude=True)  # what a shell looks for, each with its script
 
     @property
     def pending(self) -> list[NamedPath]:

@@ -204,7 +204,8 @@ class Project(BaseModel):
         found: dict[str, str] = {}
         for name, text in self.texts(root, ".py", ".sh", ".yaml", ".yml"):
             for variable in variables.read_in(text) & environment.keys():
-                if not variables.describes_machine(variable):
+                # Python itself reads LANGUAGE, so only the project's code shows that it is a setting.
+                if variable == "LANGUAGE" or not variables.describes_machine(variable, environment):
                     found.setdefault(variable, name)
         return found
 

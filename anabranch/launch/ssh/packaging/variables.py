@@ -6,15 +6,15 @@ import configparser
 import netrc
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from anabranch._util.text import unicode_encoding
 from anabranch.errors import UsageError
 from anabranch.hook.machine_paths import is_machines_variable
 from anabranch.hook.options import VARIABLE
-from anabranch.inspection.machine import is_local, names_the_machine
 from anabranch.queue.client.url import URL_VARIABLE
 
 _SECRET = re.compile("TOKEN(?!IZER|S)|SECRET|PASS(?!ES)|CREDENTIAL|AUTH(?!OR)|(^|_)KEY|APIKEY", re.IGNORECASE)
@@ -24,6 +24,10 @@ _OF_A_SERVICE = re.compile(
 )
 #: These name a folder or a process of this machine.
 _LOCAL = re.compile(r"\w+_(HOME|CACHE|DIR|PATH|FILE)|WANDB_(SERVICE|EXECUTABLE)|HF_(HUB_)?XET_\w+")
+#: TEMP=/tmp names a folder of this machine, but TEMP=0.7 is a temperature. RANK alone is that of an adapter.
+_FOLDER_OR_SETTING = re.compile(r"TE?MP|\w+_CACHE(_DIR)?")
+_OF_A_RANK = re.compile(r"((LOCAL|GLOBAL|NODE|GROUP)_)?RANK|(LOCAL_)?WORLD_SIZE|MASTER_(ADDR|PORT)")
+_ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)\s*=(.*)", re.MULTILINE)
 _READS = re.compile(r"""(?:environ(?:\.get\(|\[)|getenv\(|\$\{?(?:oc\.env:)?)\s*["']?([A-Za-z_]\w*)""")
 _SWITCH = re.compile(r"[01]|true|false", re.IGNORECASE)  # as in HF_HUB_DISABLE_IMPLICIT_TOKEN=1
 #: A machine's own value wins, since it knows its network and its cache.
@@ -43,17 +47,35 @@ def has_secret_name(name: str, value: str) -> bool:
     return _SECRET.search(name) is not None and _SWITCH.fullmatch(value) is None
 
 
-def describes_machine(name: str) -> bool:
-    """Whether a variable may differ between machines without changing the model."""
-    is_services_folder = _OF_A_SERVICE.fullmatch(name) and _LOCAL.fullmatch(name) and "LEROBOT" not in name
-    return bool(is_services_folder) or is_machines_variable(name) or names_the_machine(name) or is_local(name)
+def describes_machine(name: str, environment: Mapping[str, str]) -> bool:
+    """Whether a variable of this environment may differ between machines without changing the model."""
+    if _OF_A_SERVICE.fullmatch(name) and _LOCAL.fullmatch(name):
+        return "LEROBOT" not in name
+    if _FOLDER_OR_SETTING.fullmatch(name):
+        return os.path.isabs(os.path.expanduser(environment[name]))
+    if _OF_A_RANK.fullmatch(name):
+        return "WORLD_SIZE" in environment
+    return is_machines_variable(name)
 
 
 def scripts_own(environment: Mapping[str, str]) -> list[str]:
     """Name the variables that may be settings of a script: those that are no secrets, and describe no machine."""
-    return sorted(
-        name for name, value in environment.items() if not (describes_machine(name) or is_secret(name, value))
-    )
+    public = (name for name, value in environment.items() if not is_secret(name, value))
+    return sorted(name for name in public if not describes_machine(name, environment))
+
+
+def has_unpassed_settings(file: str, passed: Collection[str]) -> bool:
+    """Whether a file that stays here as a key, such as `.env`, also assigns settings which no variable passes on.
+
+    A script without its login fails by itself.
+    """
+    if ".env" not in os.path.basename(file):
+        return False
+    with suppress(OSError):
+        data = Path(file).read_bytes()
+        assignments = _ASSIGNMENT.findall(data.decode(unicode_encoding(data), "replace").replace("\r", "\n"))
+        return bool(set(scripts_own(dict(assignments))).difference(passed))
+    return False
 
 
 def read_in(text: str) -> set[str]:
