@@ -22,6 +22,7 @@ from anabranch._util.files import write_atomically
 from anabranch.hook.file_stamps import PROJECT, files_in
 
 TREE = "files"
+DATASETS_FOLDER = "+datasets"  # beside the workers' own folders, for the cache of `datasets`
 _FILE = "layout"  # With the suffix of JSON, it would count among the settings that the script has read.
 
 

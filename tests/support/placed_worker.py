@@ -63,12 +63,15 @@ class Worker:
         project.copy_code(self.root, launch_folder.code_copy)
         plan = LaunchRecord(command=command, id=launch, began_ns=time.time_ns(), **fields)
         self.launch = LaunchContext(launch_folder, plan, project, None, self.root)
-        manifest = asyncio.run(Supply(self.launch).manifest_for(self.machine))
+        supply = Supply(self.launch)
+        manifest = asyncio.run(supply.manifest_for(self.machine))
         self.found = folder.prepare(self.place, self.store, manifest.fields, manifest.data)
         data = b"".join(transfers.stream_of(self.launch, self.found["needed"], self.found["bases"]))
         self.uploaded_bytes = len(data)
         store.receive(self.store, io.BytesIO(data), lambda _: None)
-        self.placing = folder.receive(self.place, self.store, {}, is_complete=True)
+        self.placing = folder.receive(
+            self.place, self.store, {}, supply.stale(self.found["doubtful"]), is_complete=True
+        )
         return self.found["needed"]
 
     def refusal(self) -> str:

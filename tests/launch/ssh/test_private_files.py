@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+import subprocess
 
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.launch.ssh.packaging import file_choice
+from anabranch.hook.file_layout import DATASETS_FOLDER
+from anabranch.launch.ssh.connection.shell import MachineShell
+from anabranch.launch.ssh.machines import login
+from anabranch.launch.ssh.packaging import file_choice, secret_files
 from tests.support.planned_launch import commit, git, planned, write
 
 SECRET = "made-up-0123456789"
@@ -121,3 +125,27 @@ def test_a_list_of_packages_does_not_carry_a_withheld_secret(root):
     write(root, "requirements.txt", text=f"--extra-index-url https://me:{SECRET}@example.org\ntorch")
     with pytest.raises(UsageError, match="--env INDEX_TOKEN"):
         planned(root)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_secret_is_found_anywhere_in_a_large_text(root, encoding):
+    os.environ["MY_TOKEN"] = SECRET
+    before = "x" * (2 * secret_files.PART_BYTES - len(SECRET) // 2)
+    (root / "explore.ipynb").write_text(f"{before}{SECRET}", encoding=encoding)
+    write(root, "clean.ipynb", text=before)
+    assert planned(root).files == {"train.py", "clean.ipynb"}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("is_offline", "lent"), [("0", {"owner___set"}), ("1", {"owner___set", "imdb"})])
+def test_datasets_gets_a_cache_of_its_own_with_the_machines_public_ones(tmp_path, is_offline, lent):
+    write(tmp_path / ".cache/huggingface/datasets", "json/rows", "owner___set/rows", "imdb/rows")
+    own = tmp_path / "a launch" / DATASETS_FOLDER
+    script = 2 * login.own_datasets_cache(str(own)) + 'printf %s "$HF_DATASETS_CACHE"'
+    variables = {"HOME": str(tmp_path), "PATH": os.defpath, "HF_HUB_OFFLINE": is_offline}
+    assert subprocess.check_output(["sh", "-c", script], env=variables, text=True) == str(own)
+    assert {path.name for path in own.iterdir()} == lent
+
+
+def test_a_configuration_that_forwards_the_users_keys_is_overruled(tmp_path):
+    assert "-oForwardAgent=no" in MachineShell("gpu1", tmp_path / "socket")._session()

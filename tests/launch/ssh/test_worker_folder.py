@@ -85,6 +85,20 @@ def test_downloads_stay_until_the_user_changes_their_counterpart(worker, change,
     assert worker.files() == {"train.py"}
 
 
+@pytest.mark.parametrize("arguments", [(), ("--length=64",)], ids=["other data", "other command"])
+def test_a_cache_that_only_the_machine_has_is_made_again_after_a_change(worker, arguments):
+    write(worker.root, "data/both", "cache/other")
+    worker.start("1")
+    write(worker.project, "data/both", "cache/features", size=LARGE)
+    worker.join()
+    worker.start("2")
+    assert {"data/both", "cache/features"} <= worker.files()
+    write(worker.root, *([] if arguments else ["rows.csv"]))
+    worker.start("3", *arguments)
+    assert worker.files() - {"rows.csv"} == {"train.py", "data/both"}
+    assert (worker.project / "cache").is_dir()
+
+
 def test_an_earlier_output_is_a_placeholder_until_it_is_needed(worker):
     write(worker.root, "out/weights", size=LARGE)
     write(worker.root, "out/state.json")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from dataclasses import dataclass
@@ -91,8 +92,26 @@ class Supply:
             "bases": project.inputs.bases,
             "variables": record.unsent_variables,
             "keeps_downloads": record.keeps_downloads,
+            "origin": self._origin,
         }
         return Manifest(fields, data, names.difference(placeholders, project.links))
+
+    @cached_property
+    def _origin(self) -> str:
+        """A digest of all that the script may compute a cache from."""
+        record = self._launch.record
+        project = self._launch.project
+        files = {name: stamp for name, stamp in project.defining_files().items() if not project.is_output(name)}
+        given = [record.command, record.subfolder, record.variables, record.setup, record.packages.files]
+        return manifest.digest_of(json.dumps([files, given], sort_keys=True))
+
+    def stale(self, doubtful: dict[str, list[str]]) -> list[str]:
+        """Choose among the folders of an earlier launch with another origin those that the script must make again.
+
+        It would do so here, unless this machine has all of their files too.
+        """
+        root = self._launch.folder.root
+        return [top for top, names in doubtful.items() if not all(os.path.lexists(root / name) for name in names)]
 
     @cached_property
     def _shell_code(self) -> str:

@@ -48,6 +48,18 @@ fi
 : "${{UV_PYTHON_INSTALL_DIR:=$XDG_CACHE_HOME/uv-python}}" "${{TRITON_CACHE_DIR:=$XDG_CACHE_HOME/triton}}"
 export UV_PYTHON_INSTALL_DIR TRITON_CACHE_DIR
 """
+# The machine's cache lends its datasets from the Hub, which are named `owner___name` unless they are old.
+_DATASETS = """
+cached=${{HF_DATASETS_CACHE:-${{HF_HOME:-${{XDG_CACHE_HOME:-$HOME/.cache}}/huggingface}}/datasets}}
+export HF_DATASETS_CACHE={folder}; mkdir -p "$HF_DATASETS_CACHE"
+for one in "$cached"/*; do
+    case ${{one##*/}}:${{HF_DATASETS_OFFLINE:-${{HF_HUB_OFFLINE:-0}}}} in
+        *___*) ;;
+        *:0|arrow:*|csv:*|downloads:*|generator:*|json:*|parquet:*|text:*|webdataset:*|*folder:*) continue ;;
+    esac
+    [ -d "$one" ] && [ ! -e "$HF_DATASETS_CACHE/${{one##*/}}" ] && ln -s "$one" "$HF_DATASETS_CACHE" 2>/dev/null
+done
+"""
 
 
 def capture(conda_environment: str) -> str:
@@ -67,6 +79,11 @@ def preamble(login_file: str, cache_parent: str) -> str:
     if cache_parent:
         script += _CACHES.format(folder=quote(cache_parent))
     return script
+
+
+def own_datasets_cache(folder: str) -> str:
+    """Return code after which `datasets` keeps its copies of the user's rows in this folder."""
+    return _DATASETS.format(folder=quote(folder))
 
 
 def expanded(path: str) -> str:

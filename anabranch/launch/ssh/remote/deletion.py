@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from anabranch.hook.file_layout import is_within
+from anabranch.hook.file_layout import DATASETS_FOLDER, is_within
 from anabranch.launch.ssh.remote import keeper, manifest, placing, store
 
 
@@ -21,11 +21,13 @@ def delete(folder: str, project: str, spared: list[str]) -> dict[str, Any]:
     `folder` is that of Anabranch. `project` and the `spared` folders are relative to its `projects`.
     """
     projects = Path(folder, "projects")
-    kept = []
+    kept: list[str] = []
     released: set[str] = set()
-    for place in sorted((projects / project).glob("*/*")):
+    for place in sorted((projects / project).glob("*/*"), key=lambda place: (place.name == DATASETS_FOLDER, place)):
         if place.is_symlink() or not place.is_dir():
             continue
+        if place.name == DATASETS_FOLDER and any(Path(other).parent == place.parent for other in kept):
+            continue  # The workers beside it may be reading it.
         if is_within(str(place.relative_to(projects)), spared) or keeper.is_running(str(place)):
             kept.append(str(place))
         else:

@@ -12,6 +12,7 @@ lists what has changed. `sent.json` holds the state between these calls:
 - `empty_folders`: those that existed after the setup command.
 - `sealed_ns`: the time of that baseline.
 - `unsent`: the launching machine's digests of the files and folders that it has not sent.
+- `origin`: a digest of the files, command and variables of the last launch that was received.
 
 In each request, `place` is the worker's own folder, and `store` is that of the machine's store.
 """
@@ -130,7 +131,8 @@ def prepare(place: str, store: str, project: dict[str, Any], data: str) -> dict[
         "is_new": is_new,
         "needed": needed,
         "bases": {name: basis for name, basis in bases.items() if basis},
-        "kept": kept,
+        "kept": {top: sum(state["baseline"][name][0] for name in names) for top, names in kept.items()},
+        "doubtful": kept if state.get("origin") != project["origin"] else {},
         "is_private": any(not path.stat().st_mode & 0o011 for path in (Path(store), *Path(store).parents)),
         "missing": [path for path in project["expected"] if not os.path.exists(_on_this_machine(layout, path))],
         "unwritable": [path for path in project["outside_outputs"] if not _is_writable(layout, path)],
@@ -191,8 +193,8 @@ def _lay_out(place: str, project: dict[str, Any]) -> FileLayout:
 
 def _remove_earlier_files(
     folder: Path, layout: FileLayout, state: dict[str, Any], project: dict[str, Any], entries: Store
-) -> dict[str, int]:
-    """Leave only the intact files in the `state`, and return the sizes of the downloads that stay."""
+) -> dict[str, list[str]]:
+    """Leave only the intact files in the `state`, and return the downloads that stay, by their topmost folders."""
     present = layout.files()
     data = project["data"]
     if state["data"] and all(name in present and is_unchanged(present[name], sent) for name, sent in data.items()):
@@ -216,7 +218,7 @@ def _remove_earlier_files(
     _store_state(folder, state)
     for name in (marks.FIRST_JOIN, marks.SAVE_FOLDERS, marks.LOOKUPS):
         (folder / name).unlink(missing_ok=True)
-    return {top: sum(present[name].st_size for name in names) for top, names in downloads.items()}
+    return downloads
 
 
 def _absent(layout: FileLayout, state: dict[str, Any], project: dict[str, Any]) -> set[str]:
@@ -312,17 +314,33 @@ def _is_writable(layout: FileLayout, path: str) -> bool:
     return os.access(existing[0], os.W_OK)
 
 
-def receive(place: str, store: str, environment: dict[str, Any], *, is_complete: bool) -> dict[str, Any] | None:
+def _discard(layout: FileLayout, state: dict[str, Any], project: dict[str, Any], stale: Collection[str]) -> None:
+    for top in stale:
+        path = layout.path_of(top)
+        if os.path.isdir(path) and not os.path.islink(path):
+            shutil.rmtree(path)
+        else:
+            Path(path).unlink(missing_ok=True)
+    for name in project["folders"] if stale else ():
+        os.makedirs(layout.path_of(name), exist_ok=True)
+    state["baseline"] = {name: its for name, its in state["baseline"].items() if not is_within(name, stale)}
+    state["origin"] = project["origin"]
+
+
+def receive(
+    place: str, store: str, environment: dict[str, Any], stale: Collection[str], *, is_complete: bool
+) -> dict[str, Any] | None:
     """Fill the tree from the store, and add the script's environment. Return how the script reaches its files.
 
-    Unless the folder `is_complete` with that, `seal` must follow. Returns None if the store has lost a file since
-    `prepare`, as to another launch.
+    The `stale` ones of the doubtful downloads are deleted first. Unless the folder `is_complete` with that, `seal`
+    must follow. Returns None if the store has lost a file since `prepare`, as to another launch.
     """
     folder = Path(place)
     state = read_state(folder)
     project = manifest.read(place, with_data=not state["data"])
     layout = FileLayout.read(place)
     entries = Store(store)
+    _discard(layout, state, project, stale)
     absent = _absent(layout, state, project)
     placeholders = absent.intersection(project["placeholders"])
     name_only = set(project["name_only"])

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from shlex import quote
 from typing import Any
 
 from anabranch._util.values import count_text, list_some, size_text
 from anabranch.errors import ConnectionLost, MachineFailed
-from anabranch.hook.file_layout import TREE
+from anabranch.hook.file_layout import DATASETS_FOLDER, TREE
 from anabranch.launch.ssh.context import LaunchContext
 from anabranch.launch.ssh.inputs import link_check
 from anabranch.launch.ssh.inputs.supply import Manifest, Supply
-from anabranch.launch.ssh.machines import probe
+from anabranch.launch.ssh.machines import login, probe
 from anabranch.launch.ssh.machines.machine import Machine
 from anabranch.launch.ssh.packaging import command, variables
 from anabranch.launch.ssh.phrases import option
@@ -75,6 +76,8 @@ class WorkerFolder:
         for name, value in self._launch.record.settings.items():
             if name in variables.MACHINES_CHOICE:
                 lines.append(f'[ -n "${name}" ] || export {name}={quote(value)}')
+        if not (self._machine.shell.is_local or "HF_DATASETS_CACHE" in self._launch.record.variables):
+            lines.append(login.own_datasets_cache(self._machine.worker_path(DATASETS_FOLDER)))
         # An environment that a wrapper activates by itself has no overlay, so it needs these paths too.
         paths = [f"{self.project}/{path}".removesuffix("/.") for path in self._launch.record.packages.paths]
         if paths:
@@ -115,12 +118,17 @@ class WorkerFolder:
                     f"{machine.store} cannot be made private, so any other users of that disk can read your files. "
                     "--remote-dir chooses another disk"
                 )
-            if answer["kept"]:
-                kept = list_some([f"{name} ({size_text(size)})" for name, size in sorted(answer["kept"].items())])
-                self._notify(f"it still has {kept} from an earlier launch. --fresh deletes such files")
+            stale = await asyncio.to_thread(self._supply.stale, answer["doubtful"])
+            kept = [f"{top} ({size_text(size)})" for top, size in sorted(answer["kept"].items()) if top not in stale]
+            if kept:
+                self._notify(f"it still has {list_some(kept)} from an earlier launch. --fresh deletes such files")
             await self._fill_store(manifest, answer)
             placed = await machine.call_remote(
-                "receive", **request, environment=self._environment(), is_complete=not self._launch.record.setup
+                "receive",
+                **request,
+                environment=self._environment(),
+                stale=stale,
+                is_complete=not self._launch.record.setup,
             )
             if placed is not None:
                 self._placing = placed
