@@ -73,8 +73,8 @@ DryRun = Annotated[
     bool,
     typer.Option(
         "--dry-run",
-        help="Run the program up to its training, and print what it would send. Needs no run. With --on, list the "
-        "files that would travel instead.",
+        help="Run the program up to its training, and print what it would send. Needs no run. With --on or "
+        "saved machines, list the files that would travel instead.",
     ),
 ]
 WaitS = Annotated[
@@ -274,10 +274,11 @@ def launch(
     _check(worker)
     typed = fleet.typed_options(context.params)
     machines = fleet.MachineOptions(**typed)
-    is_single_worker = bool(own_folder or name or group or (dry_run and not machines.on))
+    is_single_worker = bool(own_folder or name or group)
     consent = Approval(is_trusted=trust, is_dry_run=dry_run)
     if not is_single_worker and (machines.on or machines.per_gpu or not where):
-        machines = with_saved_options(typed, Path.cwd(), consent, has_run=bool(where))
+        completed = with_saved_options(typed, Path.cwd(), consent, has_run=bool(where))
+        machines = completed if completed.on or not dry_run else machines
     if is_estimate and own_folder:
         estimate.as_machine(context.meta[_ARGUMENTS], command, own_folder)
     elif is_estimate:

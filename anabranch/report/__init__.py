@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 import json
 import re
+from collections import deque
+from collections.abc import Iterable
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -46,7 +48,7 @@ def collect(run: str) -> list[dict[str, Any]]:
 
 
 def _recorded(folder: Path, title: str) -> dict[str, Any]:
-    events = list(events_in(folder)) if folder.is_dir() else []
+    events = events_in(folder) if folder.is_dir() else ()
     try:
         checkpoint = read_checkpoint(folder, momenta=False)
     except CheckpointError as error:
@@ -57,8 +59,10 @@ def _recorded(folder: Path, title: str) -> dict[str, Any]:
     return _section(title, shown, history, events)
 
 
-def _section(title: str, shown: dict[str, Any], history: RunHistory, events: list[dict[str, Any]]) -> dict[str, Any]:
-    rare = [event for event in events if event["kind"] not in ROUTINE][-EVENTS_SHOWN:]
+def _section(
+    title: str, shown: dict[str, Any], history: RunHistory, events: Iterable[dict[str, Any]]
+) -> dict[str, Any]:
+    rare = deque((event for event in events if event["kind"] not in ROUTINE), maxlen=EVENTS_SHOWN)
     entries = [{key: event.get(key) for key in ("time", "kind", "reason")} for event in rare]
     return {"title": title, "shown": shown, "curves": history.run.columns(RUN), "events": entries}
 

@@ -49,6 +49,7 @@ _UNFINISHED = 75  # as a script that leaves an unfinished job
 _RETRY_S = 0.5
 _LOG_INTERVAL_S = 30.0
 _CHECK_INTERVAL_S = 0.5
+_SEARCH_SHARE = 0.02  # of a core, for reading all processes, of which a large machine has thousands
 
 
 async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
@@ -122,6 +123,7 @@ class _ProgramCheck:
         self._own_folder = own_folder
         self._has_warned = False
         self._next_check_at = 0.0
+        self._next_search_at = 0.0
         self._brief_run = brief_run.current()
 
     def must_end(self, family: Callable[[], Family]) -> bool:
@@ -137,9 +139,11 @@ class _ProgramCheck:
     def _check(self, family: Callable[[], Family]) -> None:
         if self._own_folder and marks.read(self._own_folder) & marks.HALTING:
             self.is_halted = True
-        if self._has_warned or self.problem or self._started.exists():
+        if self._has_warned or self.problem or self._started.exists() or time.monotonic() < self._next_search_at:
             return
+        began = time.thread_time()
         python = unattached.find(family(), self._started)
+        self._next_search_at = time.monotonic() + (time.thread_time() - began) / _SEARCH_SHARE
         if python and (self._own_folder or self._brief_run or unattached.path_file_of(python)):
             self.problem = unattached.describe(python)
         elif python:

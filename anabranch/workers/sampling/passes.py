@@ -8,11 +8,12 @@ worker reads each of its passes once and in order, as the script does alone.
 
 from __future__ import annotations
 
+from array import array
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableSequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import count, islice
+from itertools import batched, count, islice
 from typing import Any
 
 from anabranch.workers.data_order import derive_seed
@@ -22,6 +23,7 @@ from anabranch.workers.sampling.sampler_state import SamplerState, nested, set_e
 
 KEPT = 2**18  # examples that are kept at least, of a long pass or of a sequential sampler's earlier passes
 KEPT_DATASETS = 4  # A pass is listed if it is at most so many times as long as its dataset.
+READ_AT_ONCE = 1 << 16  # items
 COMPARED = 4096  # items by which two passes are compared
 
 
@@ -32,7 +34,7 @@ class Pass:
         self._items = items
         self._generators = generators
         self._shape = shape
-        self._kept: list[Any] = []
+        self._kept: MutableSequence[Any] = array("q")  # It becomes a list if an item is no plain integer.
         self._dropped = 0  # items before the kept ones
         self._window = shape.kept  # items
         self.is_complete = False  # Nothing more will be read.
@@ -52,7 +54,7 @@ class Pass:
             yield self[place]
 
     def head(self, size: int) -> list[Any]:
-        return self._kept[:size]
+        return list(self._kept[:size])
 
     @property
     def examples(self) -> int:
@@ -83,7 +85,10 @@ class Pass:
     def _read(self, size: int) -> None:
         stop = len(self) + size
         with self._generators.used():
-            self._kept.extend(islice(self._items, size))
+            for items in batched(islice(self._items, size), READ_AT_ONCE, strict=False):
+                if isinstance(self._kept, array) and not _are_indices(items):
+                    self._kept = list(self._kept)
+                self._kept.extend(items)
         self.has_ended |= len(self) < stop
 
     def _cut(self) -> None:
@@ -244,6 +249,10 @@ def plain(items: Any) -> Any:
     if isinstance(items, int | str):
         return items
     return type(items).__name__
+
+
+def _are_indices(items: tuple[Any, ...]) -> bool:
+    return set(map(type, items)) == {int} and min(items) >= 0 and max(items) < 2**63
 
 
 def _begin_alike(one: Pass, other: Pass) -> bool:

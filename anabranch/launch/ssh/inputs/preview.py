@@ -17,6 +17,8 @@ from anabranch.launch.ssh.packaging.project import Project
 from anabranch.launch.ssh.phrases import printable
 from anabranch.launch.ssh.remote.folder import ancestry
 
+MAX_LISTED = 20  # ignored paths below one entry of the project's top
+
 
 def proposal_lines(
     root: Path, machines: Collection[str], paths: Collection[NamedPath], variables: Collection[str]
@@ -76,7 +78,7 @@ def lines(record: LaunchRecord, project: Project) -> list[str]:
         "What the script writes here would come back:": [".", *project.outside],
         "These variables would travel:": sorted({*record.variables, *record.settings}),
         "These would stay here:": [
-            *(f"{project.as_typed(name)} (ignored or untracked)" for name in project.ignored),
+            *_ignored(project),
             *(f"{project.as_typed(name)} (a key, or a file with a secret)" for name in project.keys),
             *(f"{project.as_typed(name)} (an environment)" for name in project.environments),
             *(f"{path} (expected on the machines)" for path in (*project.required, *project.linked)),
@@ -84,6 +86,19 @@ def lines(record: LaunchRecord, project: Project) -> list[str]:
         ],
     }
     return [*_report(sections), "No machine was contacted."]
+
+
+def _ignored(project: Project) -> Iterator[str]:
+    groups = defaultdict(list)
+    for name in project.ignored:
+        top, _, rest = name.partition("/")
+        groups[top if rest else ""].append(name)
+    for top, names in groups.items():
+        if len(names) > MAX_LISTED:
+            examples = list_some([project.as_typed(name) for name in names], 3)
+            yield f"{len(names):,} paths in {project.as_typed(top or '.')}: {examples} (ignored or untracked)"
+        else:
+            yield from (f"{project.as_typed(name)} (ignored or untracked)" for name in names)
 
 
 def _by_top(project: Project, names: set[str]) -> list[str]:

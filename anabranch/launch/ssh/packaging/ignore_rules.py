@@ -68,10 +68,11 @@ class IgnoreRules:
         if not real.is_relative_to(self._root):
             return set(files)
         sources = self._sources_in(real)
-        candidates = set(files) if sources.files else set()
-        for one in sources.repositories:
-            candidates |= one.matching_among(real, files)
-        return {name for name in candidates if self.is_ignored(real / name, is_folder=False)}
+        ignored = {name for one in sources.repositories for name in one.matching_among(real, files)}
+        for name in set(files) - ignored if sources.files else ():
+            if _matches(sources.files, real / name, is_folder=False) and not self.is_tracked(real / name):
+                ignored.add(name)
+        return ignored
 
     def is_tracked(self, path: Path) -> bool:
         """Whether the project's own repository tracks this file, or one in this folder."""

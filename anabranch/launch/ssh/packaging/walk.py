@@ -16,7 +16,7 @@ from anabranch.launch.ssh.packaging.ignore_rules import IgnoreRules
 from anabranch.launch.ssh.packaging.project import Project
 from anabranch.launch.ssh.packaging.project_folders import ProjectFolders
 from anabranch.launch.ssh.packaging.returned import OURS
-from anabranch.launch.ssh.packaging.secret_files import SecretSearch, WithheldSecrets, is_key
+from anabranch.launch.ssh.packaging.secret_files import SecretSearch, WithheldSecrets, has_keys_name, is_key
 from anabranch.launch.ssh.remote.folder import overlaps
 
 _NEVER = {OURS, ".git", ".hg", "__pycache__", "node_modules", ".ipynb_checkpoints", ".DS_Store"}
@@ -97,13 +97,19 @@ class Walk:
             for entry in entries
             if entry.is_file(follow_symlinks=False) and entry.path not in self._singled_out
         }
-        if not is_wanted and (is_ignored or not folder.is_relative_to(self._start)):
+        if not (is_wanted or is_ignored or folder.is_relative_to(self._start)):
             usual = set()
-        elif not is_ignored:
-            usual -= self._rules.ignored_among(folder, usual)
-        self._take_files(folder, sorted(usual))
+        ignored = usual if is_ignored else self._rules.ignored_among(folder, usual)
+        self._take_files(folder, sorted(usual if is_wanted else usual - ignored))
+        prefix = f"{folder}/".removeprefix(f"{self._root}/")
+        is_in_command = not (is_ignored or self._in_command.isdisjoint([folder, *folder.parents]))
         for entry in entries:
-            if entry.name not in usual:
+            name = prefix + entry.name
+            if entry.name in ignored and not is_wanted:
+                (self._project.keys if has_keys_name(entry.name) else self._project.ignored).append(name)
+            elif entry.name in ignored and is_in_command and name in self._project.files:
+                self._project.named.append(name)
+            elif entry.name not in usual:
                 path = folder / entry.name
                 self._take(
                     path,
