@@ -17,6 +17,7 @@ from anabranch.orchestrator import inbox as module
 from anabranch.orchestrator.core.events import MemorySeen, Received, Troubled, Unreadable
 from anabranch.orchestrator.inbox import Inbox, InboxReader, read_entry
 from anabranch.orchestrator.reporting.event_lines import log_event
+from anabranch.queue.client.server_errors import MORE_CLIENTS
 from anabranch.queue.client.streams import StreamEntry
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.messages import TYPES, encode
@@ -191,7 +192,7 @@ async def test_the_server_is_looked_at_all_the_time(
         clock=SimpleNamespace(now=7.0),
     )
     await stage.inbox._watch_server()
-    crowded = "the server accepts no more clients (maxclients 10)"
+    crowded = f"the server accepts no more clients (maxclients 10). {MORE_CLIENTS}"
     assert stage.told == [("clients", None), MemorySeen(0.25), ("clients", crowded), MemorySeen(0.5)]
     assert looked == [(well, 7.0), (full, 7.0)]
     assert entries == {"broadcast": 3, "tape": 5, "control": 7}

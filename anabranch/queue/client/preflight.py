@@ -11,7 +11,7 @@ from redis.exceptions import AuthenticationError, RedisError
 
 from anabranch.errors import CommandRefused, ServerUnreachable, UnsuitableServer
 from anabranch.queue.client.connection import CONNECT_S, RunClient
-from anabranch.queue.client.server_errors import out_of_reach
+from anabranch.queue.client.server_errors import MORE_CLIENTS, out_of_reach
 from anabranch.queue.client.url import RunUrl
 
 log = logging.getLogger("anabranch.server")
@@ -114,5 +114,5 @@ def crowded(info: dict[str, Any]) -> str | None:
     connected = int(info.get("connected_clients", 0))
     most = int(info.get("maxclients", 0))
     if 0 < most <= connected:
-        return f"the server accepts no more clients (maxclients {most})"
+        return f"the server accepts no more clients (maxclients {most}). {MORE_CLIENTS}"
     return None

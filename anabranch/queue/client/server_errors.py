@@ -94,7 +94,8 @@ _WORDS = {
 }
 NO_ANSWER = "Redis does not answer"
 _CROWDED = "max number of clients"  # from a plain server a connection error, from a cluster's node a refusal
-_NO_MORE_CLIENTS = "the server accepts no more clients (maxclients)"
+MORE_CLIENTS = "Its limit of open files may cap that number: raise `ulimit -Hn` on its machine, and restart it"
+_NO_MORE_CLIENTS = f"the server accepts no more clients (maxclients). {MORE_CLIENTS}"
 
 _CERTIFICATE = (
     "the server's certificate is not trusted here ({why}): end the URL with &ssl_ca_certs=FILE, the certificate of "

@@ -145,7 +145,7 @@ def node(tmp_path: Path, nobody: str) -> Iterator[EmbeddedServer]:
 def test_that_a_cluster_takes_no_more_clients_passes() -> None:
     refusal = ResponseError("max number of clients + cluster connections reached")  # a plain server says less
     assert is_passing(refusal)
-    assert words(refusal) == "the server accepts no more clients (maxclients)"
+    assert words(refusal).startswith("the server accepts no more clients (maxclients). Its limit of open files")
 
 
 @pytest.mark.processes
