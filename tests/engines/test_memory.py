@@ -335,7 +335,7 @@ def test_a_batch_stays_whole_although_its_memory_begins_with_any_size(body, stay
 
 
 def test_the_override_turns_the_search_off(monkeypatch):
-    monkeypatch.setenv("ANABRANCH_ALLOW_DIFFERENCES", "1")
+    monkeypatch.setenv("ANABRANCH_SKIP_GUARDS", "1")
     assert train(Model(attribute)) == []
 
 

@@ -15,11 +15,10 @@ import torch
 from torch.overrides import _get_current_function_mode
 from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
-from anabranch.engines.refusal import refuse
+from anabranch.engines.refusal import refuse, skips_guards
 from anabranch.hook.brief import brief_run
 from anabranch.identity.script import Script
 from anabranch.workers.common.compilation import without_compilation
-from anabranch.workers.model.comparison import allows_differences
 from anabranch.workers.model.dataflow import UNNAMED, Dataflow
 from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
 from anabranch.workers.sampling.examples import leaves
@@ -86,13 +85,13 @@ class MemoryGuard:
         self._search = MemorySearch(holds.get("the module", model), holds.get("the trainer"), stack)
         may_carry = _may_carry_state(worker)
         # The override also helps a script that cannot run without compilation.
-        self._is_searching = may_carry and not worker.on_rank_0(lambda: allows_differences(False))
+        self._is_searching = may_carry and not worker.on_rank_0(skips_guards)
         if may_carry and worker.known(FACT) is not None:
             _claim_for_memory(worker, name)
 
     def note_counter(self, counter: str, *, is_first_step: bool) -> None:
         """The script's loss depends on this attribute, which counts its calls. All counters begin equal."""
-        if not self._worker.on_rank_0(lambda: allows_differences(False)):
+        if not self._worker.on_rank_0(skips_guards):
             self._counter = counter
         if not is_first_step:
             self._claim_for_counter()

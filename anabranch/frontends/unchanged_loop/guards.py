@@ -21,7 +21,7 @@ _COUNTED_FACT = "schedule that counts examples"
 
 
 class Guards:
-    """Raises `UsageError` if a script relies on batches that this worker lacks, unless differences are allowed."""
+    """Raises `UsageError` if a script relies on batches that this worker lacks, unless the guards are skipped."""
 
     def __init__(self, facts: JobFacts, batches: BatchTracker, loss: str) -> None:
         self.schedule_check = ScheduleCheck()

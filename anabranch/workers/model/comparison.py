@@ -43,10 +43,15 @@ class ModelDifference:
 
 def allows_differences(argument: bool) -> bool:
     """Whether the argument `allow_differences` or its environment variable is set."""
-    value = os.environ.get(ALLOW_VARIABLE, "")
+    return is_switched_on(ALLOW_VARIABLE) or argument
+
+
+def is_switched_on(variable: str) -> bool:
+    """Read an environment variable that is 1 or 0. Raises `UsageError` for any other value."""
+    value = os.environ.get(variable, "")
     if value.lower() not in ("", "0", "false", "no", "1", "true", "yes"):
-        raise UsageError(f"{ALLOW_VARIABLE} = {value!r}: it must be 1 or 0")
-    return argument or value.lower() in ("1", "true", "yes")
+        raise UsageError(f"{variable} = {value!r}: it must be 1 or 0")
+    return value.lower() in ("1", "true", "yes")
 
 
 def compare(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any], *, allow: bool) -> None:

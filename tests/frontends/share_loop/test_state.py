@@ -302,7 +302,7 @@ def test_weights_that_have_expired_stop_the_script_unless_differences_are_allowe
     scripted(range(9, 16), facts)
     with pytest.raises(UsageError, match="`kept` was changed by step 4"):
         keeps_its_first_epoch()
-    monkeypatch.setenv("ANABRANCH_ALLOW_DIFFERENCES", "1")
+    monkeypatch.setenv("ANABRANCH_SKIP_GUARDS", "1")
     run = scripted(range(9, 16), facts)
     keeps_its_first_epoch()
     assert run.closed == ["done"]

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from typing import NoReturn
 
 from anabranch.engines.departure import LEAVES_AS_ASKED, UNFINISHED
+from anabranch.engines.refusal import SKIP_VARIABLE, skips_guards
 from anabranch.engines.selection import note_finish
 from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
@@ -22,7 +23,6 @@ from anabranch.hook.brief import brief_run
 from anabranch.hook.options import ask_to_start_again, note_about_files, note_lead, note_unfinished
 from anabranch.hook.trackers.runs import script_runs
 from anabranch.workers.common.notes import show
-from anabranch.workers.model.comparison import ALLOW_VARIABLE, allows_differences
 
 ASK_AGAIN_S = 3.0
 MAX_FINAL_LAG = 8  # A worker still makes so many batches after the job has ended.
@@ -106,8 +106,8 @@ class JobEnding:
         if problem:
             self.leave_other_course(problem, contribute=False)
         note_lead(is_lead=self._link.status.is_lead)
-        if problem_of_files and not allows_differences(False):
-            show(f"{problem_of_files}. To accept such a checkpoint, set {ALLOW_VARIABLE}=1")
+        if problem_of_files and not skips_guards():
+            show(f"{problem_of_files}. To accept such a checkpoint, set {SKIP_VARIABLE}=1")
             self.leave("its last checkpoint may be outdated, but the host has the final model", contribute=False)
         self.has_other_weights_than_lead = self._facts.known(_LAST_WEIGHTS_FACT) not in (None, checksum)
         self._catch_up.expected_workers = workers
@@ -149,12 +149,12 @@ class JobEnding:
             return ""
         show(
             f"{doubt}, so it may have stopped earlier than alone. If it has made all of its steps, its last "
-            f"files are right. To accept such an end, set {ALLOW_VARIABLE}=1"
+            f"files are right. To accept such an end, set {SKIP_VARIABLE}=1"
         )
         return "it may have stopped too early"
 
     def _doubt(self, *, is_at_repetition: bool) -> str:
-        if allows_differences(False):
+        if skips_guards():
             return ""
         if self._catch_up.may_have_stopped_early:
             return (
