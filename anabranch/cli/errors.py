@@ -46,9 +46,11 @@ def one_line(error: BaseException) -> str | None:
         return f"{what}; {_REMEDIES.get(error.errno or 0, '`anabranch --debug …` shows the traceback')}"
     if isinstance(error, RuntimeError) and "no kernel image is available" in str(error):
         return "this build of torch does not support this GPU: install another from pytorch.org, or use --device cpu"
-    if not sys.modules.get("torch"):
-        return None
-    return _out_of_memory(error)
+    if sys.modules.get("torch"):
+        return _out_of_memory(error)
+    if isinstance(error, MemoryError):
+        return "there is not enough memory. `anabranch doctor` says how much a host needs for a model"
+    return None
 
 
 def _out_of_memory(error: BaseException) -> str | None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from anabranch._util.values import size_text
 from anabranch.errors import CheckpointError, MalformedMessage, UsageError
 from anabranch.host.allocator import release_freed_memory
 from anabranch.host.scheduler import averages, next_job, records
@@ -31,11 +32,14 @@ from anabranch.queue.client.streams import send_command
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.host import Answer, without_aliases
 from anabranch.queue.protocol.keys import Keys
+from anabranch.workers.model.host_memory import available_bytes
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 log = logging.getLogger("anabranch.run")
+
+MIN_BYTES_PER_PARAMETER = 8  # The synchronizer and its server each hold the model in float32.
 
 #: The state that the page shows for a launched program, by the answer that its script has got.
 _LAUNCHER_STATES = {"join": "training", "wait": "waiting", "refuse": "between"}
@@ -61,7 +65,7 @@ class Dispatcher:
     news: NewsLog
     on_job_end: Callable[[], None]
 
-    def update_tickets(self) -> None:
+    async def update_tickets(self) -> None:
         """Follow the admitted scripts into their runs, and forget those that have left or never came."""
         now = time.monotonic()
         launchers = self.visitors.launchers
@@ -70,7 +74,7 @@ class Dispatcher:
             if member is not None:
                 ticket.expires_at = now
                 if ticket.outline is not None and member.steps:
-                    self.jobs.add_outline(self.jobs.current, ticket.outline)
+                    await self.jobs.add_outline(self.jobs.current, ticket.outline)
                     ticket.outline = None
             self.earlier_jobs.mark_used(ticket.job, now)
             has_program_ended = member is None and bool(ticket.launch) and ticket.launch not in launchers
@@ -92,7 +96,10 @@ class Dispatcher:
         name = visitor.request.member
         launcher = self.visitors.launchers.get(visitor.visit.launch)
         self.tickets.remove_member(name)
-        if decision.action == "join":
+        is_first = decision.action == "next" or decision.belongs == "yes"
+        if is_first and (problem := self._lack_of_memory(visitor.request.outline.parameters)):
+            answer = Answer(verdict="refuse", says=problem)
+        elif decision.action == "join":
             answer = await self._admit(visitor, decision)
         elif decision.action == "next":
             answer = await self._start_next_job(visitor, decision.says, decision.job)
@@ -108,6 +115,22 @@ class Dispatcher:
             launcher.enter(_LAUNCHER_STATES[answer.verdict], answer.says if answer.verdict == "wait" else "")
         await self.visitors.answer(visitor, answer)
 
+    def _lack_of_memory(self, parameters: int) -> str:
+        """Say why this host certainly cannot hold a model, or return "". An earlier job's would make room."""
+        term = self.synchronizer.term
+        if term is None or term.core.state.initialized:
+            return ""
+        roster = term.global_model.roster
+        if roster is not None and roster.names:  # The mergers would hold the model.
+            return ""
+        available = available_bytes()
+        if MIN_BYTES_PER_PARAMETER * parameters <= available:
+            return ""
+        return (
+            f"the host needs over {size_text(MIN_BYTES_PER_PARAMETER * parameters)} of memory for {parameters:,} "
+            f"trained parameters, and has {size_text(available)}. Choose another machine for it, as with --host-on"
+        )
+
     # --- joining a job ------------------------------------------------------------------------------------
 
     async def _admit(self, visitor: KnownVisitor, decision: Decision) -> Answer:
@@ -122,7 +145,7 @@ class Dispatcher:
             with suppress(OSError, MalformedMessage):  # A script that needs the averages gets an error of its own.
                 await averages.restore(RedisBlobs(self.redis, self.keys), folder)
             run = self.keys.run
-        self._issue_ticket(visitor, job, decision)
+        await self._issue_ticket(visitor, job, decision)
         answer = Answer(verdict="join", job=job.number, run=run, says=decision.says, warns=decision.warns)
         return answer.model_copy(update={"has_compared": bool(job.outlines)})
 
@@ -143,11 +166,11 @@ class Dispatcher:
                 await access.renew_rules(self.redis, invitation, runs)
         return None
 
-    def _issue_ticket(self, visitor: KnownVisitor, job: JobRecord, decision: Decision) -> None:
+    async def _issue_ticket(self, visitor: KnownVisitor, job: JobRecord, decision: Decision) -> None:
         request = visitor.request
         unproven_outline = None
         if decision.belongs == "yes":
-            self.jobs.add_outline(job, request.outline)
+            await self.jobs.add_outline(job, request.outline)
         elif decision.belongs == "if it trains":
             unproven_outline = request.outline.model_copy(update={"forced": decision.forced})
         launch = visitor.visit.launch if visitor.visit.launch in self.visitors.launchers else ""
@@ -164,7 +187,7 @@ class Dispatcher:
         if continues and not await asyncio.to_thread(next_job.has_checkpoint, directory, continues):
             problem = f"the host cannot read the checkpoints of job {continues}, which this script would continue"
             return Answer(verdict="refuse", says=f"{problem}. {HOW_TO_TRAIN_AGAIN}")
-        self.jobs.update_current(self.synchronizer, write=True)
+        await self.jobs.update_current(self.synchronizer, write=True)
         number = self.jobs.current.number
         try:
             closed = await next_job.close(self.redis, directory, self.jobs.current, self.synchronizer)
@@ -181,7 +204,7 @@ class Dispatcher:
 
         message = f"starting job {following.number}: {why}"
         if closed.interrupted:
-            message += f". Job {number} had no workers; its script or `launch --job {number}` continues it"
+            message += f". Job {number} had no workers; `launch --job {number}` continues it"
         warning = "" if continues else repeated_draw(visitor.request, self.jobs.all[:-1])
         if warning:
             message += f". {warning}"

@@ -138,7 +138,7 @@ class Host:
                 yield loop
             finally:
                 await end_tasks(loop, visits, announcements)
-                self._jobs.update_current(synchronizer, write=True)
+                await self._jobs.update_current(synchronizer, write=True)
                 with suppress(AnabranchError, *STALL):
                     async with asyncio.timeout(KEEP_SERVED_S):
                         await self._earlier_jobs.end_all()
@@ -225,8 +225,8 @@ class Host:
         situation = self._situation.read()
         if situation is None:
             return
-        self._jobs.update_current(self._synchronizer)
-        self._dispatcher.update_tickets()
+        await self._jobs.update_current(self._synchronizer)
+        await self._dispatcher.update_tickets()
         self._update_launchers()
         await self._post_notice(set(self._visitors.launchers), has_workers=situation.busy)
         await self._post_jobs()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from anabranch.errors import UsageError
@@ -30,6 +32,7 @@ class JobList:
         self.written_at = 0.0
         self._updated_at = 0.0
         self._news = news
+        self._disk = ThreadPoolExecutor(1, "anabranch job list")  # A cancelled write must not overtake a later one.
 
     @property
     def current(self) -> JobRecord:
@@ -52,7 +55,7 @@ class JobList:
         is_default = task == TaskSpec() and self.current.task == task.name
         return is_default and Remembered(self.directory).awaits_script() is not False
 
-    def update_current(self, synchronizer: Synchronizer, *, write: bool = False) -> None:
+    async def update_current(self, synchronizer: Synchronizer, *, write: bool = False) -> None:
         """Copy the run's progress into the current job's record, and store that, if either is due or with `write`."""
         job = self.current
         term = synchronizer.term
@@ -76,9 +79,9 @@ class JobList:
                 self.revision += 1
             is_write_due = has_new_result
         if write or is_write_due:
-            self._write(job)
+            await self._write(job)
 
-    def add_outline(self, job: JobRecord, outline: Outline) -> None:
+    async def add_outline(self, job: JobRecord, outline: Outline) -> None:
         """Let a script describe the job from now on, unless an equal one does already."""
         for known in job.outlines:
             if all(difference.kind == "unchecked" for difference in differences(outline, known, "")):
@@ -86,15 +89,16 @@ class JobList:
         if len(job.outlines) < records.MAX_OUTLINES:
             job.outlines = [*job.outlines, outline]
             self.revision += 1
-            self._write(job)
+            await self._write(job)
 
-    def _write(self, job: JobRecord) -> None:
-        self.written_at = time.monotonic()
+    async def _write(self, job: JobRecord) -> None:
+        """A slow disk must not hold up the merges and the page, which share this thread."""
         if job.outlines or job.number > 1 or (job.task and self.is_toy(TaskSpec())):
             try:
-                records.write(self.directory, job)
+                await asyncio.wrap_future(self._disk.submit(records.write, self.directory, job))
             except UsageError as error:  # The job goes on, and the next one cannot begin.
                 self._news.warning(f"the summary of job {job.number} is not stored: {error}")
+        self.written_at = time.monotonic()
 
 
 def _is_outdated(job: JobRecord, state: State) -> bool:
