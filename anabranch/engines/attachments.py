@@ -10,7 +10,7 @@ from typing import Any
 
 from anabranch.errors import ServerError
 from anabranch.hook.options import launched
-from anabranch.queue.protocol.keys import CORE_FIELD
+from anabranch.queue.protocol.keys import CORE_FIELD, Keys
 from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims, unpack
 from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest
 from anabranch.workers.member.connection import RunConnection
@@ -23,6 +23,19 @@ def outlasting_outages(limit_s: float) -> float:
     """Extend a time limit to the launch's --wait-s, since the way to the host may lead through a sleeping laptop."""
     options = launched()
     return limit_s if options is None else max(limit_s, options.wait_s)
+
+
+async def read_stored_facts(redis: Any, keys: Keys) -> dict[str, bytes]:
+    """Read the packed facts of a run's job from its stored state."""
+    names = [CORE_FIELD.encode(), (NEW_PREFIX + CORE_FIELD).encode()]
+    record = latest(dict(zip(names, await redis.hmget(keys.state, names), strict=True)), CORE_FIELD)
+    if not record:
+        return {}
+    job = unpack(record)["state"].get("job") or {}
+    facts = {}
+    for page in job.get("facts", ()):
+        facts.update(page)
+    return facts
 
 
 class Attachments:
@@ -63,16 +76,7 @@ class Attachments:
         """Read the job's facts from the stored run, because a synchronizer that has stopped it answers nobody."""
 
         async def work(connection: RunConnection) -> dict[str, bytes]:
-            names = [CORE_FIELD.encode(), (NEW_PREFIX + CORE_FIELD).encode()]
-            values: Any = await connection.redis.hmget(connection.keys.state, names)
-            record = latest(dict(zip(names, values, strict=True)), CORE_FIELD)
-            if not record:
-                return {}
-            job = unpack(record)["state"].get("job") or {}
-            facts = {}
-            for page in job.get("facts", ()):
-                facts.update(page)
-            return facts
+            return await read_stored_facts(connection.redis, connection.keys)
 
         facts: dict[str, bytes] = self._transfer(work, "read the facts of the stopped job")
         return facts

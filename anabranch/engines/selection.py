@@ -70,6 +70,7 @@ class JobChoice:
         sealer: Holds that outline in the form in which it may leave this machine.
         has_compared: Whether the host has compared that outline with the job's.
         stream: The script's stream, if its first batches were read for the outline.
+        takes_over: As in `Script`.
         began_at: When the script began to join, without its wait for the end of another job.
     """
 
@@ -79,6 +80,7 @@ class JobChoice:
     sealer: Sealer | None = None
     has_compared: bool = False
     stream: StreamSource | None = None
+    takes_over: bool = False
 
 
 class _Assignment(NamedTuple):
@@ -114,7 +116,8 @@ def join_job(
         if is_rank_0():
             choice.outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice))
             outline_s = time.monotonic() - choice.began_at
-            # Such a script must make all steps itself, so a job that has ended or has no workers is of no use to it.
+            choice.takes_over = script.takes_over
+            # Such a script must make all steps itself, so a job that has ended is of no use to it.
             answer = _ask(url, options.get("name"), choice, again=script.is_unchanged_loop)
             choice.began_at = time.monotonic() - outline_s
     except AnabranchError as error:  # The other ranks must hear of it.
@@ -272,6 +275,7 @@ class _HostInquiry:
             member=self._name,
             first_job=self._launch.first_job,
             again=self._again,
+            takes_over=choice.takes_over,
             job=job,
             joined=joined,
             finished=finished,

@@ -216,13 +216,14 @@ class _Comparison:
         distance = max((_distance(ours.sketches[name], theirs.sketches[name]) for name in common), default=0.0)
         unused = ("any row", "content") if self._is_current else ("any row",)
         changed = [name for name in _changed(ours.data, theirs.data) if not name.startswith(unused)]
-        are_close = self._is_current or "source" in _changed(ours.details, theirs.details) or _are_close(ours, theirs)
+        has_other_source = "source" in _changed(ours.details, theirs.details)
+        has_close_values = self._is_current or has_other_source or are_close(ours.values, theirs.values)
         tolerance = DATA_TOLERANCE_BETWEEN_PLATFORMS if self._is_other_platform else DATA_TOLERANCE
         kind: Kind = "experiment"
         is_reordering = False
         if ours.examples != theirs.examples:
             text = _contrast("the dataset", _size_of_dataset(ours), _size_of_dataset(theirs))
-        elif changed or distance > tolerance or not are_close:
+        elif changed or distance > tolerance or not has_close_values:
             texts = [text for word, text in _OF_DATA.items() if any(word in name for name in changed)]
             equal_digests = ours.data.items() & theirs.data.items()
             if texts:
@@ -448,11 +449,12 @@ def _distance(ours: Sequence[float], theirs: Sequence[float]) -> float:
     return math.dist(ours, theirs) / math.sqrt(len(ours)) / max(ours[0], theirs[0], 1e-30)
 
 
-def _are_close(ours: Outline, theirs: Outline) -> bool:
-    if not (ours.values and theirs.values):
+def are_close(ours: Sequence[Sequence[float]], theirs: Sequence[Sequence[float]]) -> bool:
+    """Compare the means and mean magnitudes of two machines' floats. Without any, nothing is known to differ."""
+    if not (ours and theirs):
         return True
-    return len(ours.values) == len(theirs.values) and all(
+    return len(ours) == len(theirs) and all(
         abs(a - b) <= DATA_TOLERANCE_BETWEEN_PLATFORMS * here[1] + 1e-9
-        for here, there in zip(ours.values, theirs.values, strict=True)
+        for here, there in zip(ours, theirs, strict=True)
         for a, b in zip(here, there, strict=True)
     )

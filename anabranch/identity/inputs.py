@@ -23,6 +23,7 @@ from anabranch.queue.protocol.host import Input, Role
 MAX_FILES = 32
 SAMPLED_PARTS = 16
 PART_BYTES = 4096
+MIN_DATA_BYTES = 1 << 14
 MAX_KEYS = 200  # A file with more holds data, and is compared as a whole.
 TRAINER_STATE = "trainer_state.json"  # It holds no settings, and differs between the checkpoints of one job.
 
@@ -94,10 +95,28 @@ def _is_name_of_this_worker(value: str) -> bool:
 
 def _content(path: str) -> str:
     """Sample a file such as a checkpoint, whose weights may look like another random initialization."""
+    return "" if path.lower().endswith((*SETTINGS, ".log")) else _sampled(path)
+
+
+def data_files() -> dict[str, str]:
+    """Sample the large files that the script has read so far, by their names. Smaller ones may be settings."""
+    sizes = {}
+    for path in list(files_seen().data):
+        with suppress(OSError):
+            sizes[path] = os.stat(path).st_size if os.path.lexists(path) and not path.endswith(".log") else 0
+    paths = sorted((path for path, size in sizes.items() if size >= MIN_DATA_BYTES), key=sizes.__getitem__)
+    found: dict[str, str] = {}
+    for path in paths[-MAX_FILES:]:
+        name = os.path.basename(path)
+        found[name] = short_digest(f"{found.get(name, '')} {sizes[path]} {_sampled(path)}")
+    return found
+
+
+def _sampled(path: str) -> str:
     with suppress(OSError, ValueError):
         if not os.path.lexists(path):  # Any other test would count as the script's own search (`hook/lookups.py`).
             return ""
-        if os.path.isfile(path) and not path.lower().endswith((*SETTINGS, ".log")) and not is_placeholder(path):
+        if os.path.isfile(path) and not is_placeholder(path):
             with open(path, "rb") as file:
                 size = os.path.getsize(path)
                 parts = []

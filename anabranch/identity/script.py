@@ -27,6 +27,7 @@ class Script:
     settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
     groups: Groups | None = None  # if the trainer generates its examples from prompts
     is_unchanged_loop: bool = False  # Every worker makes every step, so `steps` is 0.
+    takes_over: bool = False  # Such a loop may continue the current job, although that has lost its workers.
     strict: bool = False  # A difference from the job is an error, and not only a warning.
     has_standard_loss: bool = False  # It is that of a model of transformers, which is a mean over its labels.
     uploads_to: str = ""  # describes the trainer's settings for the Hub

@@ -143,7 +143,7 @@ class Synchronizer:
         self.event_log = EventLog(directory, options.event_log_mb * MB)
         self.journal = Journal(directory, options.journal_mb * MB) if directory and options.journal_mb else None
         self.archive = Archive(directory, options.archive_mb * MB) if directory and options.archive_mb else None
-        self._snapshots = SnapshotStore()
+        self.snapshots = SnapshotStore()
         self.owner = secrets.token_hex(8)  # Pages begin a new event log when it changes.
 
     @property
@@ -214,7 +214,7 @@ class Synchronizer:
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
             stack.callback(self.event_log.close)
-            stack.callback(self._snapshots.close)
+            stack.callback(self.snapshots.close)
             for kept in (self.journal, self.archive):
                 if kept is not None:
                     stack.callback(kept.close)
@@ -337,7 +337,7 @@ class Synchronizer:
                     journal=self.journal,
                     archive=self.archive,
                     checkpoints=self.checkpoints,
-                    snapshots=self._snapshots,
+                    snapshots=self.snapshots,
                     outages=self.outages,
                     metrics=self.metrics,
                     replicas=self.replicas,

@@ -73,7 +73,7 @@ async def test_a_term_is_given_everything_that_outlives_it(tmp_path, monkeypatch
     }
     told |= {**own, "advertised_payloads": "7002", "fresh": False, "saw_model": True, "lost": True}
     told |= {"pinned": frozenset(), "applied": frozenset(), "write_budget": 0.0, "stay": False}
-    told["snapshots"] = mine._snapshots
+    told["snapshots"] = mine.snapshots
     assert (mine.payloads, mine.init) == ("7001", Path("w"))
     assert None not in (mine.journal, mine.archive, mine.checkpoints)
     found = {field.name: getattr(context, field.name) for field in fields(Context) if field.name != "tasks"}

@@ -189,7 +189,17 @@ class _UnchangedLoop:
             self._batches.receive(source, batch)
         if worker is not None:
             worker.after_batch(source)
+        elif self._is_watching and not self._has_joined:
+            self._note_early_batch(source, data)
         return data
+
+    def _note_early_batch(self, source: LoaderPass, data: Any) -> None:
+        """Note what the first job must know about a batch that precedes it."""
+        source.next_node = torch._C._autograd._get_sequence_nr()
+        if source.is_stream and source.first_batch is None:
+            from anabranch.workers.sampling.examples import BatchSample
+
+            source.first_batch = BatchSample.of(data)
 
     def after_pass(self, source: LoaderPass) -> None:
         if self._is_watching or self._worker is not None:
@@ -211,6 +221,8 @@ class _UnchangedLoop:
             if worker is not None:
                 return worker.before_backward(backward, loaded)
             if self._worker is None:
+                if loaded:
+                    self._batches.observe_first_loss(backward.roots)
                 self._accumulation.before_backward(backward)
                 self._check_other_optimizer(backward.roots)
         return 1.0
@@ -338,6 +350,7 @@ class _UnchangedLoop:
         admitted = admit(
             trained, source, batch_size, loss, pace, follows_loader=follows_loader, follows_lead=self._follows_lead
         )
+        batches.position += admitted.resumed_steps
         loop = LoopSetup(
             trained,
             batches,

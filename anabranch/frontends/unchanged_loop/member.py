@@ -9,6 +9,7 @@ import torch
 
 from anabranch.engines.history import own_folder
 from anabranch.engines.optimizer.rate_checks import LeadRateComparison
+from anabranch.engines.refusal import skips_guards
 from anabranch.engines.time_account import TimeAccount
 from anabranch.errors import AnabranchError
 from anabranch.frontends.unchanged_loop.advice import Advice, warn_of_a_shared_folder
@@ -19,6 +20,7 @@ from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.arrivals import Arrivals
 from anabranch.frontends.unchanged_loop.membership.brief_partner import BriefPartner
 from anabranch.frontends.unchanged_loop.membership.course import Course
+from anabranch.frontends.unchanged_loop.membership.data_check import DataCheck
 from anabranch.frontends.unchanged_loop.membership.moving import HostMove
 from anabranch.frontends.unchanged_loop.membership.pacing import Pacing
 from anabranch.frontends.unchanged_loop.membership.pauses import Pauses, writing_weights
@@ -40,7 +42,6 @@ from anabranch.hook import earlier_files
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import note_lead
 from anabranch.hook.trackers.runs import script_runs
-from anabranch.workers.model.comparison import allows_differences
 
 ARRIVAL_STEPS = 3  # By then, the host has given a job's first worker its part.
 
@@ -85,6 +86,7 @@ class LoopMember:
             parts.store.accelerators,
         )
         admitted.controls.weight_checks.accept_small_writes()
+        self._data_check = DataCheck(admitted, source)
         self._attach_to_pauses(loop)
         self.ending = ending.JobEnding(
             admitted, self._catch_up, self._pauses, self._course, self._follow_host_at_end, self._parts.stack
@@ -147,7 +149,7 @@ class LoopMember:
         if self.steps <= ARRIVAL_STEPS and self._lockstep.is_active and self._admitted.has_whole_steps:
             # Such a script may keep masks of its own, which a worker cannot derive for the steps that it misses.
             self._arrivals.wait(self._position, self._lockstep.give_snapshot)
-        if self.await_deal():
+        if self.await_deal() and self._batches.has_batch_boundaries:  # Otherwise the step has begun already.
             self._pacing.begin_step()
 
     def await_deal(self) -> bool:
@@ -163,7 +165,7 @@ class LoopMember:
     def act_on_harm(self) -> None:
         harm = self._evidence.harm
         self._evidence.harm = None
-        if harm is not None and not allows_differences(False) and self._course.ask_to_start_again(harm):
+        if harm is not None and not skips_guards() and self._course.ask_to_start_again(harm):
             self.ending.start_again_if_asked()
         elif harm is not None:
             self._parts.guards.stop_if_harmed(harm)
@@ -270,6 +272,7 @@ class LoopMember:
     def _exchange_findings(self) -> None:
         if self._lockstep.is_active and self._lockstep.has_diverged:
             self._evidence.refuse(Obstacle.DIVERGENCE)
+        self._data_check.after_step(self._parts.repeater.first_inputs)
         self._check_recipe()
         whole_step_reason = self._parts.optimizers.whole_step_reason
         self._parts.slices.exchange(whole_step_reason)

@@ -111,6 +111,7 @@ class LoopParts:
             SkippedTurns(admitted.link, admitted.facts, loop.batches, MemoryErrors(self.stack)),
             self.lockstep.dealer,
             accumulated_passes=loop.accumulated_passes,
+            resumed_steps=admitted.resumed_steps,
         )
 
     def _prepare_slices(self, admitted: Admitted, loop: LoopSetup) -> None:

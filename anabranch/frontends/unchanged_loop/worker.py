@@ -301,7 +301,6 @@ class LoopWorker:
         if self._lockstep.is_serving:
             return
         self.on_trigger(SyncTrigger.SAVE)
-        self.parts.repeater.before_save()
         self.member.before_save(file)
 
     def finish(self, *, continues: bool) -> None:

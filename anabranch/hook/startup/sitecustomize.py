@@ -34,7 +34,9 @@ TRACKERS = {  # in `trackers/`
 }
 SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
 LIBRARIES = ("site-packages", "dist-packages", ".cache", os.path.dirname(os.__file__))
+SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/")
 MAX_SETTINGS_FILES = 64
+MAX_DATA_FILES = 256
 MAX_MODULES = 4096
 MAX_WRITTEN_FILES = 4096
 MAX_FILE_BYTES = 1 << 20
@@ -47,6 +49,7 @@ class FilesSeen:
         self.run: dict[str, bytes] = {}  # modules
         self.read: dict[str, bytes] = {}  # settings
         self.written: set[str] = set()
+        self.data: set[str] = set()  # the first files that it has read, which may hold its data
         self.check: Callable[[Any, str], None] | None = None  # gets each file that is opened, and its mode
         self._open = open
 
@@ -73,6 +76,8 @@ class FilesSeen:
         """Keep a copy of a small file of code or settings. `mode` is that of `open`, or "run" for a module."""
         with contextlib.suppress(OSError, TypeError, ValueError):  # The program gets its own error.
             name = os.fsdecode(file)
+            if len(self.data) < MAX_DATA_FILES and mode in ("r", "rb", "rt", "r+b"):
+                self._note_data(os.path.abspath(name))
             if not name.lower().endswith(SETTINGS):
                 return
             path = os.path.abspath(name)
@@ -85,6 +90,10 @@ class FilesSeen:
                     self.written.add(path)
             elif not path.endswith(".py") and path not in self.written:
                 self._keep(self.read, path, MAX_SETTINGS_FILES)
+
+    def _note_data(self, path: str) -> None:
+        if not path.startswith(SYSTEM) and not any(part in path for part in LIBRARIES if part != ".cache"):
+            self.data.add(path)
 
     def _keep(self, files: dict[str, bytes], path: str, limit: int) -> None:
         if len(files) < limit and os.path.isfile(path) and os.path.getsize(path) <= MAX_FILE_BYTES:

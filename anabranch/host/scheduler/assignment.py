@@ -46,6 +46,7 @@ class HostSituation:
     steps: int = 0  # of its recipe, if it has one
     items: int = 0  # likewise, in all steps
     dropped: Collection[str] = ()
+    has_past: bool = False  # It is an unchanged loop's, and the host has the weights of all of its pauses.
 
 
 @dataclass(frozen=True)
@@ -202,9 +203,10 @@ def _related_jobs(request: AssignmentRequest, jobs: Sequence[JobRecord], situati
     else:
         first = jobs[-1].number
     related = set(request.joined)
+    takes_over = request.takes_over and situation.has_past and first == jobs[-1].number
     for job in reversed(jobs):
         state = _state_of(job, jobs, situation)
-        is_given_up = request.again and job.number == first and state == "interrupted"
+        is_given_up = request.again and job.number == first and state == "interrupted" and not takes_over
         if job.number >= first and state != "stopped" and not is_given_up:
             related.add(job.number)
         if job.number in related and job.outlines:

@@ -11,6 +11,7 @@ from anabranch.host.scheduler.tickets import Tickets
 from anabranch.host.scheduler.visitors import JOIN_S
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.synchronizer import Synchronizer
+from anabranch.queue.past.messages import position_of
 
 LEAVE_S = 15.0  # for the workers of a stopped job
 
@@ -68,7 +69,14 @@ class SituationReader:
             steps=steps,
             items=items,
             dropped=state.dropped,
+            has_past=not has_workers and self._has_past(state),
         )
+
+    def _has_past(self, state: State) -> bool:
+        if state.job is None or not state.job.recipe.is_unchanged_loop:
+            return False
+        pauses = {position_of(key) for page in state.job.facts for key in page} - {None}
+        return pauses <= self._synchronizer.snapshots.sizes().keys()
 
     def _phase(self, state: State) -> Phase:
         if state.job is not None and state.job.stage == "trained":

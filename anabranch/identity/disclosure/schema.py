@@ -88,6 +88,7 @@ FACTS: dict[str, Content] = {
     "schedulers that count steps": "numbers",
     # `unchanged_loop/guards.py`:
     "skipped slices|schedule that counts examples|harm of repetitions": "numbers",
+    r"data files \w+|first (inputs|batch of the stream) \w+": "own",  # keyed (`membership/data_check.py`)
     "reason against repetitions": "numbers",  # `unchanged_loop/evidence/obstacles.py`
     "whole steps in turn": "numbers",  # `unchanged_loop/stepping/accounts.py`
     # `unchanged_loop/turns/skipped_turns.py`:

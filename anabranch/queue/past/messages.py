@@ -7,6 +7,7 @@ the payloads' keys, which is all that an invitation may write.
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -17,6 +18,20 @@ TTL_S = 60
 MAX_PIECE_BYTES = 1 << 24
 
 _PAUSE_FACT = re.compile(r"pause at (\d{1,18})")
+
+
+class RecordedPause(NamedTuple):
+    """Identifies the weights that the model had when an evaluation or a save began.
+
+    Attributes:
+        checksum: That of the model's parameters.
+        is_merged: Whether the host had the same ones.
+        copies: The numbers of the model's copies that the script had changed by then.
+    """
+
+    checksum: int
+    is_merged: bool
+    copies: list[int]
 
 
 def pause_fact(position: int) -> str:

@@ -143,6 +143,7 @@ class AssignmentRequest(_HostMessageBase):
     member: Text  # the name under which the script joins
     first_job: Count | None = None  # from the notice that the launcher has read when it started
     again: bool = False  # Jobs that had ended by then are trained anew.
+    takes_over: bool = False  # A loop may still continue the current job, if the host has the weights of its pauses.
     job: Count = 0  # that the user has chosen
     joined: list[Count] = []  # the jobs that this launch has had
     finished: list[Count] = []  # those of them whose result it has received

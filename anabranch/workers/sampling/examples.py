@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -60,6 +60,20 @@ def float_summary(examples: Sequence[Any]) -> list[list[float]]:
         finite = tensor.double().nan_to_num(0, 0, 0)
         summary.append([float(finite.mean()), float(finite.abs().mean())] if finite.numel() else [0.0, 0.0])
     return summary
+
+
+class BatchSample(NamedTuple):
+    """Describes a batch by a digest of its `exact_values`, and by its `float_summary`. Both wait for its device."""
+
+    exact: str
+    floats: list[list[float]]
+
+    @classmethod
+    def of(cls, batch: Any) -> BatchSample:
+        try:
+            return cls(digest(exact_values(batch)), float_summary([batch]))
+        except RuntimeError, TypeError:  # Sparse, nested and complex tensors lack some of these operations.
+            return cls("", [])
 
 
 def row_digest(example: Any) -> int:

@@ -59,7 +59,7 @@ class PrivateGenerators:
 
     def __init__(self, seed: int, further: Mapping[Any, int] | None = None) -> None:
         """`further` maps each of those generators to its own seed."""
-        self._globals = _seeded_states(seed)
+        self._globals = seeded_states(seed)
         self._further: dict[Any, Any] = {}
         for generator, own_seed in (further or {}).items():
             usual = state_of(generator)
@@ -89,7 +89,8 @@ class PrivateGenerators:
 
 
 @lru_cache(maxsize=16)  # A few seeds recur, and their states are only read.
-def _seeded_states(seed: int) -> Any:
+def seeded_states(seed: int) -> Any:
+    """Return the states that the host's global generators have with this seed, for `set_global_states`."""
     torch_state = torch.Generator().manual_seed(seed).get_state()
     return random.Random(seed).getstate(), np.random.RandomState(seed).get_state(), torch_state
 

@@ -2,6 +2,7 @@
 
 from collections import deque
 from contextlib import ExitStack
+from itertools import pairwise
 
 import pytest
 import torch
@@ -181,6 +182,30 @@ def test_a_warm_up_that_the_loop_sets_is_none():
 def test_the_script_may_log_a_note_but_not_train_on_it(read, obstacle):
     layer = Layer(notes_a_tensor)
     assert verdict(layer, lambda _: read(layer.last)) is obstacle
+
+
+def notes_a_loss(layer, inputs):
+    layer.number = inputs.square().mean()
+
+
+def test_a_loss_in_an_attribute_is_repeated_like_an_output():
+    layer = Layer(notes_a_loss)
+    losses = []
+    assert verdict(layer, lambda _: losses.append(layer.number.item()) or layer.number) is None
+    assert [loss != earlier for earlier, loss in pairwise(losses)] == list(map(bool, TURNS[1:]))
+
+
+def test_a_loss_to_which_the_model_adds_is_not():
+    def adds(layer, inputs):
+        layer.number += inputs.square().mean()
+
+    def taken(_):
+        loss = layer.number
+        layer.number = 0
+        return loss
+
+    layer = Layer(adds)
+    assert verdict(layer, taken) is not None
 
 
 def test_a_note_that_enters_the_loss_only_later_has_no_freed_graph():

@@ -1,5 +1,6 @@
-"""A script whose repetitions meet other data stays divided, and sees a real batch's figures or is told otherwise."""
+"""A script whose repetitions meet other data sees a real batch's figures, or else gets no more repetitions."""
 
+import random
 from contextlib import ExitStack
 
 import numpy as np
@@ -126,8 +127,7 @@ class Meter(nn.Module):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["list", "module", "columns", "sums"])
-@pytest.mark.parametrize("evaluates", [False, True])
-def test_other_figures_are_announced_once_and_must_not_choose_a_checkpoint(worker, way, evaluates, capfd):
+def test_a_script_that_keeps_getting_false_figures_gets_no_more_repetitions(worker, way, capfd):
     meter = Meter()
     measure = {"list": [].append, "module": lambda rows: meter(rows, labels_of(worker))}
     sums = torch.zeros(4)
@@ -135,12 +135,7 @@ def test_other_figures_are_announced_once_and_must_not_choose_a_checkpoint(worke
     measure["sums"] = lambda rows: sums.add_((rows - labels_of(worker)).sum(0))
     worker.run(lambda _: measure[way](train(worker)[0]) is None, TURNS)
     assert capfd.readouterr().err.count(NOTE) == 1
-    assert worker.evidence.obstacle is None
-    if evaluates:
-        with torch.no_grad():
-            worker.model(worker.data[0])
-    worker.repeater.before_save()
-    assert worker.evidence.obstacle is (None if evaluates else Obstacle.OTHER_LOSS)
+    assert worker.evidence.obstacle is Obstacle.OTHER_LOSS
 
 
 @pytest.mark.slow
@@ -258,3 +253,45 @@ def test_a_number_that_changes_the_outputs_shape_is(stack):
 
     worker.run(body, TURNS)
     assert worker.evidence.obstacle is Obstacle.OTHER_INPUTS
+
+
+def draws_without_loader(body, turns, data_seed):
+    with ExitStack() as stack:
+        worker = TurnTaker(stack, has_own_data=True, data_seed=data_seed)
+        worker.has_loader = False
+        return worker.run(lambda _: body(worker), turns)
+
+
+@pytest.mark.parametrize(
+    "shuffle",
+    [
+        lambda: torch.randperm(99).tolist(),
+        lambda: np.random.permutation(99).tolist(),
+        lambda: random.sample(range(99), 99),
+    ],
+    ids=["torch", "numpy", "random"],
+)
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_a_loop_without_a_loader_has_one_order_on_all_workers(shuffle, evaluates):
+    def body(worker):
+        order = None
+        if worker.position in (9, 12):
+            if evaluates:
+                worker.repeater.pause()
+            order = shuffle()
+        (worker.model(worker.data[0] + torch.randn(BATCH, 4)) - labels_of(worker)).square().mean().backward()
+        return order
+
+    first, second = (draws_without_loader(body, [1] * 5 + [own, 1 - own] * 4, own) for own in (0, 1))
+    assert first == second
+    assert first[9] != first[12]
+
+
+def test_a_loop_that_draws_each_batch_at_random_gets_other_ones_on_each_worker():
+    def body(worker):
+        inputs = torch.randn(BATCH, 4)
+        worker.model(inputs).square().mean().backward()
+        return inputs.sum().item()
+
+    first, second = (draws_without_loader(body, [1] * 5 + [0, 1, 1], seed) for seed in (0, 1))
+    assert len({*first[-2:], *second[-2:]}) == 4

@@ -146,6 +146,15 @@ def test_a_job_without_workers_gives_way_and_is_continued_once():
     assert ask(first, [*jobs, job(3, first, continues=1)], RUNNING, first_job=1) == ("join", 3)
 
 
+@pytest.mark.parametrize(
+    ("takes_over", "has_past", "action"), [(True, True, "join"), (True, False, "next"), (False, True, "next")]
+)
+def test_a_loop_takes_over_only_a_job_whose_past_the_host_has(takes_over, has_past, action):
+    jobs = [job(1, usual_outline(), state="training")]
+    left = HostSituation("running", has_trained=True, has_past=has_past)
+    assert ask(usual_outline(), jobs, left, again=True, takes_over=takes_over)[0] == action
+
+
 def test_a_launch_that_repeats_a_training_takes_the_fleets_jobs_in_order_and_none_twice():
     jobs = [job(1, usual_outline()), job(2, changed(usual_outline(), follows=1))]
     answers = [

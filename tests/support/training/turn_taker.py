@@ -32,15 +32,16 @@ class Counted(nn.Sequential):
 class TurnTaker:
     """`data` has the inputs, labels and indices of the current batch, or whatever `draw` returns."""
 
-    def __init__(self, stack, model=None, *, has_own_data=False, draw=None):
+    def __init__(self, stack, model=None, *, has_own_data=False, draw=None, data_seed=2):
         self.model = model or Counted(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
         self.evidence = Evidence()
         self.examination = Examination(self.evidence, list(self.model.parameters()), BATCH, stack)
-        draws = RandomStates(1, 2, stack)
+        draws = RandomStates(1, data_seed, stack)
         parts = {id(part) for part in self.model.modules() if any(one.requires_grad for one in part.parameters())}
         self.repeater = Repeater(draws, self.examination, parts, torch.is_grad_enabled, lambda: None, stack)
         self.gradients = self.repeater.gradients
         self.has_own_data = has_own_data
+        self.has_loader = True
         self.is_own = True
         self.data = None
         self.position = 0
@@ -82,5 +83,6 @@ class TurnTaker:
             self.data = self._stand_in.copy()
         if not self.has_own_data:
             self.examination.receive(batch, self.data)
+        self.repeater.choose_draws(None if self.has_loader else (self.position, 0))
         self.examination.begin_batch(batch)
         (self.repeater.record if self.is_own else self.repeater.repeat)(has_own_data=self.has_own_data)

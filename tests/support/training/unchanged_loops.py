@@ -563,6 +563,62 @@ def drawn_batches():
     machine.note(odometer=model.odometer.item())
 
 
+class KeepsItsLoss(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = network()
+
+    def forward(self, inputs, labels, numbers):
+        outputs = self.layers(inputs)
+        self.loss = criterion(outputs, labels, numbers)
+        return outputs
+
+
+def fetches_early():
+    """Like llama2.c, it takes its next batch before the backward pass, and its loss from an attribute."""
+    model = KeepsItsLoss()
+    optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+    batches = iter(DataLoader(Rows(4000), BATCH))
+    batch = next(batches)
+    for _ in range(30):
+        for _ in range(4):
+            model(*batch[:3])
+            loss = model.loss / 4
+            batch = next(batches)
+            loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    evaluate(model.layers)
+
+
+def resumes():
+    """Like nanoGPT, it has no loader, reads its data from a file, and resumes from its newest checkpoint."""
+    inputs, labels = torch.load(machine.folder / machine.quirks.get("data", "first") / "rows.pt")
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+    checkpoint = machine.folder / f"{machine.name[0]}.resumed.pt"
+    done = 0
+    if machine.quirks.get("resumes"):
+        weights, state, done = torch.load(checkpoint)
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+    parts = machine.quirks.get("parts", 4)
+    while done < 50:
+        for part in range(parts):
+            numbers = torch.arange(8) + 8 * (parts * done + part)
+            (criterion(model(inputs[numbers]), labels[numbers], numbers) / parts).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        done += 1
+        if done % 10 == 0:
+            torch.save((model.state_dict(), optimizer.state_dict(), done), checkpoint)
+        if done == machine.quirks.get("ends_at"):
+            raise MemoryError
+        if done == machine.quirks.get("waits_at"):
+            machine.wait_for("b2.joined")
+    evaluate(model)
+
+
 class RowStream(IterableDataset):
     def __iter__(self):
         rows = Rows(3840)

@@ -81,6 +81,11 @@ def _alive(references: list[weakref.ref[torch.Tensor]]) -> list[torch.Tensor]:
     return [tensor for reference in references if (tensor := reference()) is not None]
 
 
+def _is_loss(value: Any, nodes: range) -> bool:
+    is_number = isinstance(value, torch.Tensor) and value.numel() == 1
+    return is_number and value.grad_fn is not None and value.grad_fn._sequence_nr() in nodes
+
+
 def _fits_uncompiled(module: torch.nn.Module) -> bool:
     memories = [memory_of(device) for device in accelerators(module.parameters())]
     return all(
@@ -122,6 +127,18 @@ class ModuleChecks:
         left = [tensor for attribute in self.attributes(token, *_HARMLESS) for tensor in attribute.tensors]
         changed = [tensor for changes in self._changes[token] for one in changes for tensor in one.tensors]
         return left + [tensor for tensor in changed if tensor.grad_fn is not None]  # The others may be caches.
+
+    def losses_left_by(self, token: Interceptor, nodes: range) -> dict[str, torch.Tensor]:
+        """Return the numbers that the call with these autograd `nodes` has left in attributes, as `self.loss`.
+
+        They count as outputs of the call, unless a later one reads them or adds to them.
+        """
+        changed = (one for changes in self._changes[token] for one in changes)
+        return {
+            one.name: one.value
+            for one in (*self._suspects.get(token, ()), *changed)
+            if self._roles[one.kind] <= AttributeRole.NOTE and _is_loss(one.value, nodes)
+        }
 
     def begin(
         self, token: Interceptor, module: torch.nn.Module, inputs: list[torch.Tensor], *, is_in_window: bool

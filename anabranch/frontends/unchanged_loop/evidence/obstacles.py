@@ -14,7 +14,7 @@ from anabranch.workers.common.notes import show
 
 log = logging.getLogger("anabranch.worker")
 
-_FACT = "reason against repetitions"
+OBSTACLE_FACT = "reason against repetitions"
 
 
 class Obstacle(Enum):
@@ -137,12 +137,12 @@ class Evidence:
 
     def exchange(self, facts: JobFacts, *, can_slice: bool) -> None:
         """Tell the other workers and the user of an obstacle, or learn of theirs."""
-        if self.obstacle is None and (number := facts.known(_FACT)) is not None:
+        if self.obstacle is None and (number := facts.known(OBSTACLE_FACT)) is not None:
             self.refuse(Obstacle.numbered(number))
         if self.obstacle is None or self._is_shared:
             return
         self._is_shared = True
-        facts.agree(_FACT, self.obstacle.number)
+        facts.agree(OBSTACLE_FACT, self.obstacle.number)
         brief_run.note(
             obstacle=f"{self.obstacle.value}{self._place}",
             remedy=self.obstacle.remedy,

@@ -19,6 +19,7 @@ from anabranch.engines.verification import check_joined
 from anabranch.errors import UsageError
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.link import RunLink
+from anabranch.frontends.unchanged_loop.membership import returning
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, limits_for
@@ -53,6 +54,8 @@ class Admitted(NamedTuple):
     has_whole_steps: bool = False  # In lockstep, one replica's gradient would stand for each.
     lockstep: JobRecipe | None = None  # the job's recipe, if that begins in lockstep
     local_because: str = ""  # why this worker needs local steps nevertheless
+    resumed_steps: int = 0  # of this job, which the script's checkpoint has
+    data_files: dict[str, str] | None = None  # keyed digests, if the outline does not describe the script's data
 
 
 def admit(
@@ -80,7 +83,9 @@ def admit(
         )
     if with_launch_options(own_data=False)["own_data"]:
         raise UsageError("--own-data: all workers of an unchanged loop need the same data, so use `anabranch.share`")
-    script = replace(_script_of(trained, source, batch, loss), has_own_weights=not follows_lead)
+    files = None if _is_described(source) else returning.keyed_data_files()
+    start = returning.start_of(trained, files, has_loader=source is not None)
+    script = replace(_script_of(trained, source, batch, loss, start), has_own_weights=not follows_lead)
     options: dict[str, Any] = {"also_sync": _frozen_for_now(trained), "float32_base": True}
     if follows_lead:
         options |= {"can_init": False, "timeout_s": LEAD_TIMEOUT_S}
@@ -88,17 +93,20 @@ def admit(
     with writing_weights([*trained.model.parameters(), *trained.model.buffers()]):
         session = join_job(None, trained.model, trained.optimizers, script, **options)
         try:
-            return _enter(session, trained, script, source, pace, follows_loader=follows_loader)
+            steps = returning.confirmed_steps(start, session._on_rank_0(lambda controls: controls))
+            pace = pace.model_copy(update={"position": pace.position + steps})
+            admitted = _enter(session, trained, script, source, pace, follows_loader=follows_loader)
+            return admitted._replace(resumed_steps=steps, data_files=files)
         except BaseException as error:
             session.__exit__(type(error), error, None)
             raise
 
 
-def _script_of(trained: Trained, source: LoaderPass | None, batch: int, loss: str) -> Script:
+def _script_of(trained: Trained, source: LoaderPass | None, batch: int, loss: str, start: returning.Start) -> Script:
     loader = _loader_to_describe(source, batch)
     seed = torch.initial_seed()
-    # Positions count from the script's start, so a worker that has resumed does not fit in with one that has not.
-    has_resumed = any(optimizer.state for optimizer in trained.optimizers)
+    # Positions count from the job's start, so a worker that has resumed fits in only if its place is known.
+    state = {"the optimizer's state at the first step": "loaded" if returning.has_resumed(trained) else "empty"}
     return Script(
         loader,
         steps=0,
@@ -107,8 +115,15 @@ def _script_of(trained: Trained, source: LoaderPass | None, batch: int, loss: st
         is_unchanged_loop=True,
         strict=True,
         options={"loss_type": loss} if loss else {},
-        configuration={"the optimizer's state at the first step": "loaded" if has_resumed else "empty"},
+        start=start.steps,
+        takes_over=start.takes_over,
+        configuration={} if start.steps else state,
     )
+
+
+def _is_described(source: LoaderPass | None) -> bool:
+    """Whether the script's outline can describe its examples."""
+    return source is not None and not source.is_stream and isinstance(source.dataset, Sized)
 
 
 def _loader_to_describe(source: LoaderPass | None, batch: int) -> DataLoader[Any]:
@@ -116,7 +131,7 @@ def _loader_to_describe(source: LoaderPass | None, batch: int) -> DataLoader[Any
 
     Reading a stream would consume it, and a stream that is being read has the state of this machine.
     """
-    if source is None or source.is_stream or not isinstance(source.dataset, Sized):
+    if source is None or not _is_described(source):
         nothing: Any = [0]
         return DataLoader(nothing, batch)
     dataset: Any = source.dataset

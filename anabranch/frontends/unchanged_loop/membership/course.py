@@ -18,7 +18,7 @@ from anabranch.frontends.unchanged_loop.turns.skipped_turns import SKIPS_FACT
 
 YOUNG_S = 300.0  # Starting again costs at most so much training.
 SKIPPING_S = 10.0  # A worker that has skipped more batches gets so long to make up for them.
-_AGAIN_FACT = "reason to start again"
+AGAIN_FACT = "reason to start again"
 _WORKERS_FACT = "workers that start again"
 _OLD_FACT = "too late to start again"
 _MISLED_FACT = "early end at a repetition"
@@ -144,7 +144,7 @@ class Course:
             return False
         status = self._link.status
         self._facts.agree(_WORKERS_FACT, 1 + len(status.others) + len(status.spares))
-        self._facts.agree(_AGAIN_FACT, obstacle.number)
+        self._facts.agree(AGAIN_FACT, obstacle.number)
         return True
 
     @property
@@ -152,7 +152,7 @@ class Course:
         return int(self._facts.known(_WORKERS_FACT) or 1)
 
     def reason_to_start_again(self) -> Obstacle | None:
-        number = self._facts.known(_AGAIN_FACT)
+        number = self._facts.known(AGAIN_FACT)
         return None if number is None else Obstacle.numbered(number)
 
 

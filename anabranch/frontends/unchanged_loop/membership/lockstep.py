@@ -94,7 +94,7 @@ class LoopLockstep:
         self._replica.obstacle = admitted.local_because
         self._gradients = SummedGradients(self, stack, self._may_end_early)
         self._pace = StepPace(recipe.step_items, recipe.batch)
-        self._step = 0  # the steps that are summed or passed
+        self._step = admitted.resumed_steps  # the steps that are summed or passed
         self._task: Deal | StepSum | None = None
         self._is_dealt = True  # The script is in a step whose deal this worker has awaited.
         self._batches: list[TrackedBatch] = []  # that have had a backward pass in this step
@@ -105,7 +105,7 @@ class LoopLockstep:
         self._spans_epochs = False
         self._paused_weights: list[Float32] = []  # those of the last step, if the script has paused since
         self._buffers = self._checksum_of_buffers()
-        self.makes_step = self._replica.deal.snapshot.step == 0
+        self.makes_step = self._step == 0 and self._replica.deal.snapshot.step == 0
 
     @property
     def is_active(self) -> bool:

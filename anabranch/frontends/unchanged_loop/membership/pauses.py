@@ -43,14 +43,14 @@ def writing_weights(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
 
 @torch.no_grad()
 def checksum_of(tensors: Iterable[torch.Tensor]) -> int:
-    """Sum the bits as integers, which gives the same result after the script has moved its model to the CPU."""
+    """Sum the bits as integers, which gives the same result on any device, and for the tensors in any order."""
     sums = []
     for tensor in tensors:
         integers = _INTEGERS[min(8, tensor.element_size())]
         sums.append(tensor.view(integers).sum(dtype=integers).long())
     if not sums:
         return 0
-    return hash(tuple(torch.stack([one.to(sums[0].device) for one in sums]).tolist()))
+    return hash(tuple(sorted(torch.stack([one.to(sums[0].device) for one in sums]).tolist())))
 
 
 class PausingReplica(Protocol):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.past.weights import SnapshotWeights
-from anabranch.queue.past.messages import pause_fact, position_of
+from anabranch.queue.past.messages import RecordedPause, pause_fact, position_of
 from anabranch.queue.past.store import SnapshotStore
 from anabranch.workers.model.host_memory import available_bytes
 
@@ -16,20 +16,6 @@ MAX_PAUSES = 2000  # Further ones would crowd out the job's other facts.
 COPYING_S = 2.0  # Copying the weights may take so long in all,
 COPYING_SHARE = 0.01  # and this share of the job's time.
 MEMORY_SHARE = 0.2  # of the free memory, for one snapshot
-
-
-class RecordedPause(NamedTuple):
-    """Identifies the weights that the model had when an evaluation or a save began.
-
-    Attributes:
-        checksum: That of the model's parameters.
-        is_merged: Whether the host had the same ones.
-        copies: The numbers of the model's copies that the script had changed by then.
-    """
-
-    checksum: int
-    is_merged: bool
-    copies: list[int]
 
 
 class Actions(NamedTuple):

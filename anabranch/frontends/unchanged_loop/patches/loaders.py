@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Sized
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import wraps
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter as TorchIterator
@@ -23,6 +23,9 @@ from anabranch.frontends.unchanged_loop.patches.operations import unobserved
 from anabranch.frontends.unchanged_loop.patches.stand_ins import StandIn
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.workers.common.patching import replace
+
+if TYPE_CHECKING:
+    from anabranch.workers.sampling.examples import BatchSample
 
 _ATTRIBUTE = "_anabranch_pass"
 MAX_REMEMBERED = 1 << 17  # A pass may be endless, so only this many of its batches are remembered.
@@ -51,6 +54,8 @@ class LoaderPass:
         is_read_ahead_observed: Whether a forward pass has shown that. Otherwise the script may have skipped them.
         is_rest_counted: Whether the position includes the batches that the script has skipped at its end.
         thread: The thread that has asked for the last batch.
+        next_node: The number of the first node of autograd after that batch, as long as no job has begun.
+        first_batch: Describes a stream's first batch, if it was read before any job.
     """
 
     def __init__(self, iterator: Any, loader: Any) -> None:
@@ -80,6 +85,8 @@ class LoaderPass:
         self.is_read_ahead_observed = False
         self.is_rest_counted = False
         self.thread = 0
+        self.next_node = 0
+        self.first_batch: BatchSample | None = None
         self.is_exhausted = False
 
     def try_dataset(self) -> None:

@@ -17,18 +17,23 @@ class CallResult(NamedTuple):
     Attributes:
         entries: What the call has added to each dict among its arguments.
         increments: What it has added to its module's tallies, by their names.
+        losses: The single numbers with a graph that it has left in its module's attributes, by their names.
     """
 
     output: Any
     entries: list[dict[Any, Any]]
     increments: dict[str, Any]
+    losses: dict[str, torch.Tensor] = {}  # noqa: RUF012 (never changed)
 
     @property
     def tensors(self) -> list[torch.Tensor]:
-        return tensors_in([self.output, *self.entries])
+        return tensors_in([self.output, *self.entries, self.losses])
 
-    def apply(self, arguments: Any, tallies: list[ModuleAttribute]) -> None:
-        """Repeat the call's changes to the dictionaries among its arguments, and to the module's counters."""
+    def apply(self, arguments: Any, notes: list[ModuleAttribute], tallies: list[ModuleAttribute]) -> None:
+        """Repeat the call's changes to the dictionaries among its arguments, and to the module's attributes."""
+        for note in notes:
+            if note.name in self.losses:
+                setattr(note.owner, note.path[-1], self.losses[note.name])
         if any(self.entries):
             for argument, entries in zip(dicts_in(arguments), self.entries, strict=True):
                 argument.update(entries)

@@ -121,12 +121,13 @@ class BatchCalls:
         inputs = call.inputs.tensors
         result: CallResult = recorded.output(inputs)
         outputs = result.tensors
-        cut_graphs(self._modules.attributes(token, AttributeRole.NOTE))
+        notes = self._modules.attributes(token, AttributeRole.NOTE)
+        cut_graphs(notes)
+        result.apply(call.arguments, notes, self._modules.attributes(token, AttributeRole.TALLY))
         self._trace(call, outputs, range(0))
         self.note_answer(recorded, inputs, outputs)
         self._savings.note_repeated(token)
         self.recomputations.note_call(call.inputs.signature, recorded)
-        result.apply(call.arguments, self._modules.attributes(token, AttributeRole.TALLY))
         if recorded.omitted:
             omitted = {place: outputs[place] for place in recorded.omitted}
             OmittedOutputs(token, omitted, self._draws.undone()(run), self._examination).await_use()
@@ -193,6 +194,9 @@ class BatchCalls:
         trains = call.has_trained_weights or call.is_checkpointed or any(one.requires_grad for one in outputs)
         token.has_side_effects |= real.passes != self.passes  # The module makes its own backward pass.
         is_unchanged = real.check is None or self._is_unchanged(call, real.check, outputs, trains=trains)
+        if losses := self._modules.losses_left_by(token, nodes):
+            result = result._replace(losses=losses)
+            outputs = result.tensors
         self._trace(call, outputs, nodes)
         if trains and self.mode is CallMode.REPEATING:
             self._note_unanswered(call)
@@ -208,7 +212,8 @@ class BatchCalls:
         """Return the places of the outputs that need no record, because they are unread and can be computed later."""
         examination = self._examination
         token = call.token
-        has_effects = token.hooks or any(result.entries) or self._modules.attributes(token, *AttributeRole)
+        has_notes = result.losses or self._modules.attributes(token, *AttributeRole)
+        has_effects = token.hooks or any(result.entries) or has_notes
         can_call_later = call.inputs.are_known and not (has_effects or token.has_running_statistics)
         if not can_call_later or not examination.is_complete or examination.keeps_outputs:
             return []

@@ -1,20 +1,25 @@
-"""Gives a worker two states of the host's global random generators.
+"""Gives a worker two states of the global random generators, on the host and on the model's accelerators.
 
 The *common* state is the same on all workers. It draws the order of the examples, and whatever the script draws
 between two passes over its loader, such as the next split. The worker's *own* state draws augmentations and dropout.
 While a worker repeats a batch, it *borrows* the state that it had then, and afterwards its own state continues.
+
+A loop without a loader may shuffle its examples within any batch. Its workers therefore *share* each batch's draws:
+they seed their own states by the batch's place in the loop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import torch
 
+from anabranch.identity.disclosure.keys import script_key
 from anabranch.workers.data_order import derive_seed, global_states, reseed_globals, set_global_states
-from anabranch.workers.sampling.generators import PrivateGenerators
+from anabranch.workers.sampling.generators import PrivateGenerators, seeded_states
 from anabranch.workers.session.generators import training_draws
 
 
@@ -34,7 +39,10 @@ class RandomStates:
         modules = [(torch.get_device_module(device), device) for device in accelerators]
         self._accelerators = [(module, device) for module, device in modules if hasattr(module, "get_rng_state")]
         self._lent: RandomState | None = None  # the own state, while another is borrowed
+        self._unshared: RandomState | None = None  # the own state, while the draws are shared
         self._other = PrivateGenerators(derive_seed(common_seed, "common"))
+        self._other_accelerators = self._seeded_accelerators(derive_seed(common_seed, "common"))
+        self._common_seed = common_seed
         self._is_own = True
         self._last_common_states = global_states()
         stack.callback(lambda: set_global_states(self._last_common_states))
@@ -60,6 +68,35 @@ class RandomStates:
             if was_own:
                 self.use_own()
 
+    @property
+    def are_shared(self) -> bool:
+        return self._unshared is not None
+
+    def share(self, place: tuple[int, int] | None) -> None:
+        """Draw what all workers draw at this place in the loop. With None, the worker's own draws continue."""
+        if not self._is_own:
+            return
+        self.give_back()
+        if place is not None:
+            self._unshared = self._unshared or self.state()
+            seed = derive_seed(self._secret, place)
+            self._set(RandomState(seeded_states(seed), self._seeded_accelerators(seed)))
+        elif self._unshared is not None:
+            self._set(self._unshared)
+            self._unshared = None
+
+    @cached_property
+    def _secret(self) -> str:
+        """The host knows the common seed, but not the script's key."""
+        return script_key().digest(self._common_seed)
+
+    def _seeded_accelerators(self, seed: int) -> list[Any]:
+        if not self._accelerators:
+            return []
+        with self.undone():
+            torch.manual_seed(seed)  # Not every kind of device has a `torch.Generator`.
+            return self._accelerator_states()
+
     def renew(self) -> None:
         """Move the own state on, which the draws of a repetition do not."""
         if self._is_own and self._lent is None:
@@ -67,8 +104,10 @@ class RandomStates:
 
     def state(self) -> RandomState:
         """Reading an accelerator's state does not wait for it."""
-        accelerators = [module.get_rng_state(device) for module, device in self._accelerators]
-        return RandomState(global_states(), accelerators)
+        return RandomState(global_states(), self._accelerator_states())
+
+    def _accelerator_states(self) -> list[Any]:
+        return [module.get_rng_state(device) for module, device in self._accelerators]
 
     @contextmanager
     def undone(self) -> Iterator[None]:
@@ -98,12 +137,18 @@ class RandomStates:
 
     def _set(self, state: RandomState) -> None:
         set_global_states(state.cpu)
-        for (module, device), of_device in zip(self._accelerators, state.accelerators, strict=True):
+        self._set_accelerators(state.accelerators)
+
+    def _set_accelerators(self, states: list[Any]) -> None:
+        for (module, device), of_device in zip(self._accelerators, states, strict=True):
             module.set_rng_state(of_device, device)
 
     def _swap(self) -> None:
         self.give_back()
         self._other.swap()
+        in_force = self._accelerator_states()
+        self._set_accelerators(self._other_accelerators)
+        self._other_accelerators = in_force
         self._is_own = not self._is_own
 
     def _keep_common_state(self) -> None:

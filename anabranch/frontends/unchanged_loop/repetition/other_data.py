@@ -29,31 +29,29 @@ class _Habit:
 class OtherData:
     """Detects repeated batches that meet other data than the recorded one. Without a copy, a script `has_own_data`.
 
-    Even then it may get the same data again, if it draws that from the borrowed random state.
+    Even then it `draws_same_data`, if it takes that from the borrowed random state. At first, that is unknown.
     """
 
     def __init__(self, evidence: Evidence) -> None:
         self.has_own_data = False
+        self.draws_same_data: bool | None = None
         self._evidence = evidence
-        self._draws_same_data: bool | None = None
         self._probed_repetitions = 0
         self._probed_batches = 0
         self._misses = _Habit()
         self._false_values = _Habit()
-        self._false_scores = _Habit()
+        self._false_figure = ""
         self._has_computed_a_copy = False
-        self._sees_false_values = False
-        self._has_evaluated = False
         self._has_announced = False
 
     @property
     def differs(self) -> bool:
-        return self._draws_same_data is False if self.has_own_data else self._evidence.has_other_data
+        return self.draws_same_data is False if self.has_own_data else self._evidence.has_other_data
 
     @property
     def expects_same_inputs(self) -> bool:
         """If so, a call with other inputs may be an evaluation's, and must run."""
-        return self.has_own_data and self._draws_same_data is True
+        return self.has_own_data and self.draws_same_data is True
 
     @property
     def is_probing(self) -> bool:
@@ -66,7 +64,7 @@ class OtherData:
     def note_difference(self) -> None:
         """Note that a repetition has met other data than its record."""
         if self.has_own_data:
-            self._draws_same_data = False
+            self.draws_same_data = False
         else:
             self._evidence.has_other_data = True
             self._announce_computed_copies()
@@ -84,9 +82,10 @@ class OtherData:
         """A call has run, although a recent batch has had one with the same signature."""
         self._misses.has_happened = True
 
-    def note_false_value(self, what: str, *, is_per_example: bool = False) -> None:
+    def note_false_value(self, what: str) -> None:
+        """The script gets no more repetitions once that is a habit."""
         self._false_values.has_happened = True
-        self._false_scores.has_happened |= is_per_example
+        self._false_figure = what
         self.announce(what)
 
     def announce(self, what: str) -> None:
@@ -102,17 +101,9 @@ class OtherData:
 
     def end_repetition(self, *, has_compared_inputs: bool) -> None:
         self._probed_repetitions += 1
-        if has_compared_inputs and self._draws_same_data is None:
-            self._draws_same_data = True
+        if has_compared_inputs and self.draws_same_data is None:
+            self.draws_same_data = True
         if self._misses.end_repetition():
             self.note_difference()
-        self._sees_false_values |= self._false_values.end_repetition()
-        if self._false_scores.end_repetition():
-            self._evidence.refuse(Obstacle.OTHER_LOSS, "its predictions or a score for each example leave torch")
-
-    def note_evaluation(self) -> None:
-        self._has_evaluated = True
-
-    def before_save(self) -> None:
-        if self._sees_false_values and not self._has_evaluated:
-            self._evidence.refuse(Obstacle.OTHER_LOSS, "it saves a checkpoint, and has no evaluation to choose it by")
+        if self._false_values.end_repetition():
+            self._evidence.refuse(Obstacle.OTHER_LOSS, f"false figures: {self._false_figure}")

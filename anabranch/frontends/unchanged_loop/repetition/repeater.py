@@ -34,6 +34,7 @@ from anabranch.frontends.unchanged_loop.repetition.recorded_calls import (
 from anabranch.frontends.unchanged_loop.repetition.records import CallRecords
 from anabranch.frontends.unchanged_loop.structures import tensors_in
 from anabranch.frontends.unchanged_loop.tracking.graphs import leaves_of
+from anabranch.workers.sampling.examples import BatchSample
 
 FIRST_CHECKS = 8  # So many repetitions are compared with their records at first.
 CHECK_INTERVAL = 16  # After those, one in so many is compared, since that waits for the device.
@@ -58,6 +59,7 @@ class Repeater:
     Attributes:
         repeated_calls: The calls that the record has answered in the current batch.
         has_answered_last: Whether it has answered any in the last batch that had calls.
+        first_inputs: Describes the arguments of the first training call that it has seen.
     """
 
     def __init__(
@@ -73,6 +75,7 @@ class Repeater:
         runs without gradients."""
         self.repeated_calls = 0
         self.has_answered_last = False
+        self.first_inputs: BatchSample | None = None
         self._on_inference = on_inference
         self._draws = draws
         self._examination = examination
@@ -92,6 +95,13 @@ class Repeater:
         stack.callback(self.forget)
 
     # --- batches ------------------------------------------------------------------------------------------
+
+    def choose_draws(self, place: tuple[int, int] | None) -> None:
+        """Call this before a batch begins. A loop without a loader gives the batch's `place`, and any other None.
+
+        A loop that gets the same batch from the same random state has no order, and so needs no shared draws.
+        """
+        self._draws.share(None if self._other_data.draws_same_data else place)
 
     def watch(self) -> None:
         """Begin a real batch, and keep the last record."""
@@ -125,7 +135,8 @@ class Repeater:
         repetitions = self._evidence.repetitions
         is_due = repetitions <= FIRST_CHECKS or repetitions % CHECK_INTERVAL == 0
         with self._evidence.guarding("beginning a repetition"):
-            is_comparable = self._draws.borrow(record.random_state) and record.is_whole
+            may_shuffle = self._draws.are_shared and self._other_data.draws_same_data is False
+            is_comparable = (may_shuffle or self._draws.borrow(record.random_state)) and record.is_whole
             self._begin(CallMode.REPEATING, has_own_data=has_own_data)
             self._calls.records.remaining = list(record.calls)
             self._calls.summaries.compares_data = is_comparable
@@ -180,9 +191,6 @@ class Repeater:
         if not self.repeated_calls or self._other_data.has_own_data:  # A turn may then have several batches.
             self._other_data.note_computed_copy()
 
-    def before_save(self) -> None:
-        self._other_data.before_save()
-
     # --- calls --------------------------------------------------------------------------------------------
 
     def _on_call(self, token: Interceptor, module: torch.nn.Module, call: Callable[[], Any], arguments: Any) -> Any:
@@ -211,13 +219,14 @@ class Repeater:
             self._follow_operations()
         running = _RunningCall(torch._C._autograd._get_sequence_nr())
         if is_inference or self._is_paused:
-            self._other_data.note_evaluation()
             return running, None
         self.has_answered_last = self.repeated_calls > 0
         if self._calls.mode is CallMode.OFF:
             return running, None
         with self._evidence.guarding(f"repeating `{type(module).__name__}`"):
             inputs = inputs_of(token, module.training, arguments)
+            if is_trained and self.first_inputs is None:
+                self.first_inputs = BatchSample.of(inputs.tensors)
             call = ScriptCall(token, module, arguments, inputs, is_trained, is_checkpointed)
             result = self._calls.answer(call, partial(self._modules.call_unseen, run))
             if result is not None:

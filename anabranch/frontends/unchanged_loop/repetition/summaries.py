@@ -16,7 +16,6 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from anabranch.frontends.unchanged_loop.evidence.effects import (
-    EXPORTS,
     KERNEL,
     READOUTS,
     OperationEffects,
@@ -71,7 +70,6 @@ class Summaries:
         self._numbers: dict[int, torch.Tensor] = {}  # the last real one under each key
         self._digests: dict[int, list[torch.Tensor]] = {}  # of the data that has met the last record's calls
         self._tables: Any = WeakIdKeyDictionary()  # the batch that has first written outputs into each
-        self._lengths: set[int] = set()  # of the outputs, of which one is the number of examples
         self._batches = 0
         self._has_ended = False
         self._has_new_record = False
@@ -98,7 +96,6 @@ class Summaries:
         self.shown = set()
         self._derivations.clear()
         self._counts.clear()
-        self._lengths.clear()
         self._batches += 1
         self._has_ended = False
         self._has_new_record = False
@@ -131,7 +128,6 @@ class Summaries:
         is_mixed = any(one.is_mixed or others for one in earlier)
         self._compare(key, others, is_repeated=is_repeated)
         lengths = {tensor.shape[:1] for tensor in inputs if is_dense(tensor) and tensor.ndim}
-        self._lengths.update(output.shape[0] for output in outputs if is_dense(output) and output.ndim)
         for place, output in enumerate(apart_from(inputs, outputs)):
             has_rows = output.ndim > 1 or output.numel() > MAX_SUMMARY or output.shape in lengths
             derivation = _Derivation(hash((key, place)), calls, is_repeated, has_rows, is_mixed and has_rows)
@@ -211,12 +207,7 @@ class Summaries:
     def _on_readout(self, operation: OperationEffects, derivation: _Derivation) -> None:
         self.shown |= derivation.calls
         if derivation.is_repeated and derivation.has_rows and self._other_data.differs:
-            tensor = operation.inputs[0]
-            is_score = derivation.is_mixed and tensor.is_floating_point() and tensor.numel() in (1, *self._lengths)
-            # Outside torch, nothing shows whether predictions become a metric or the labels of a later epoch.
-            are_predictions = not derivation.is_mixed and operation.name in EXPORTS and tensor.numel() > 1
-            is_per_example = is_score or are_predictions
-            self._other_data.note_false_value(f"those from `{operation.name}`", is_per_example=is_per_example)
+            self._other_data.note_false_value(f"those from `{operation.name}`")
 
     def _check_write(self, operation: OperationEffects) -> None:
         """Find outputs that go into a lasting tensor. At places that the script has drawn, they form a table."""

@@ -13,6 +13,7 @@ import torch
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.tracking.further_sources import FurtherSources
+from anabranch.frontends.unchanged_loop.tracking.graphs import nodes_of
 
 MAX_READ_AHEAD = 2  # Accelerate and the usual prefetchers hold one batch.
 MAX_STEPS_PER_BATCH = 16  # After so many steps without a new batch, the script has left its loader behind.
@@ -69,6 +70,7 @@ class BatchTracker:
         self._uncertain_until = 0  # the use before which no single batch counts as the current one
         self._has_skipped_first = False  # More batches have preceded the first backward pass than any script holds.
         self._has_lost_read_ahead = False  # The script may hold a batch of an ended pass, which nothing has shown.
+        self._fetches_early = False  # It takes its next batch between a forward pass and its backward pass.
         self.further_sources = FurtherSources()
         self._steps_without_batch = 0
 
@@ -98,7 +100,7 @@ class BatchTracker:
         """Whether the training thread asks a loader for each batch, and so shows when it is done with the last."""
         source = self.source
         is_in_this_thread = source is not None and source.thread == threading.get_ident()
-        return is_in_this_thread and self.has_loader and not self.reused
+        return is_in_this_thread and self.has_loader and not (self.reused or self._fetches_early)
 
     @property
     def counts_skipped_batches(self) -> bool:
@@ -111,7 +113,7 @@ class BatchTracker:
         source = self.source
         if source is None or not self.has_loader or source.thread != threading.get_ident() or not source.is_in_order:
             return False
-        if self._mixed or self._has_lost_read_ahead or self.uses < self._uncertain_until:
+        if self._mixed or self._has_lost_read_ahead or self._fetches_early or self.uses < self._uncertain_until:
             return False
         return not (self._took_several >= SEVERAL_STEPS or self._smallest_use > 1 or self.reused)
 
@@ -133,6 +135,15 @@ class BatchTracker:
         elif is_last_chance and self._has_skipped_first:
             source.read_ahead = 0
         return source.read_ahead != estimate or ahead == MAX_READ_AHEAD
+
+    def observe_first_loss(self, roots: list[torch.Tensor]) -> None:
+        """Find out whether the loader has delivered a batch while this loss was being computed, as in llama2.c.
+
+        Call this after `use`, for the backward passes with which a job begins.
+        """
+        source = self.source
+        if source is not None and source.thread == threading.get_ident() and source.read_ahead and self.uses == 1:
+            self._fetches_early = any(node._sequence_nr() < source.next_node for node in nodes_of(roots))
 
     def reads_across(self, following: LoaderPass) -> bool:
         """Whether the script asks this pass for a batch while it has yet to train the last one of the pass before."""

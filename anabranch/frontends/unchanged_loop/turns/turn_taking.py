@@ -4,8 +4,9 @@ There are three ways to tell where a batch begins:
 
 - Usually the script takes one batch at a time from a loader. Another worker's batch is then not loaded, and the
   script gets a copy of this worker's last one.
-- If it reads several loaders or stores its batches, or if a copy might be taken for another batch, the script
-  gets its own data. If its steps accumulate independent backward passes, each is a batch.
+- If it reads several loaders, stores its batches or fetches the next one before its backward pass, or if a copy might
+  be taken for another batch, the script gets its own data. If its steps accumulate independent backward passes, each
+  is a batch.
 - In any other loop, each whole step counts as a batch.
 """
 
@@ -60,8 +61,12 @@ class TurnTaking:
         lockstep: LockstepDealer,
         *,
         accumulated_passes: int,
+        resumed_steps: int,
     ) -> None:
-        """`accumulated_passes` counts the independent backward passes of the first step, or is 0."""
+        """`accumulated_passes` counts the independent backward passes of the first step, or is 0.
+
+        The script's checkpoint has the `resumed_steps` of this job.
+        """
         self._link = link
         self._tracker = tracker
         self._mode = mode
@@ -82,8 +87,9 @@ class TurnTaking:
         self._first_node = 0  # of autograd, in the current batch
         self._unused_nodes = range(0)  # of a batch that the script has left before a backward pass
         self._sums_batches = False  # Such nodes have reached a later batch's loss.
-        self._used_batches = 0  # Where no loader counts the turns, this or the next does.
-        self._steps = 0
+        # Where no loader counts the turns, one of these two does.
+        self._used_batches = resumed_steps * accumulated_passes
+        self._steps = resumed_steps
         self._step_position = tracker.position  # at which the current step has begun
         self._step_lengths: deque[int] = deque([1], maxlen=REMEMBERED_STEPS)
         self._follows_loader = tracker.takes_one_at_a_time
@@ -251,6 +257,8 @@ class TurnTaking:
 
     def _begin_unloaded_batch(self) -> None:
         self._end_batch()
+        tracker = self._tracker
+        self._repeater.choose_draws(None if tracker.has_loader else (tracker.position, len(self.step_batches)))
         batch = TrackedBatch(1, 1)
         self._deal(batch, self._used_batches if self._accumulation else self._steps)
         self._begin_batch(batch, is_repeated=not batch.is_own, is_recorded=self.needs_record)
