@@ -32,6 +32,7 @@ log = logging.getLogger("anabranch.export")
 
 Progress = tuple[int, int]  # the number of the timeline, and tokens
 
+_NOTHING: Progress = (-1, 0)
 _TAIL_BYTES = 1 << 20
 
 
@@ -81,24 +82,39 @@ async def current(url: RunUrl, directory: str, scratch: Path) -> str | Path:
 
 
 async def current_at_rest(folder: Path, run: str, scratch: Path) -> str | Path:
-    """Like `current` while `up` is not running. If it ended without a checkpoint, its server is started briefly."""
+    """Like `current` while `up` is not running.
+
+    Its server is started briefly, unless the event log shows that the newest checkpoint has the last merge.
+    """
     merged = _last_merge(folder)
-    if merged is None or _saved(str(folder)) >= merged:
+    if merged is not None and _saved(str(folder)) >= merged:
         return folder
-    problem = f"the run merged {merged[1]:,} tokens, more than any checkpoint has"
     remedy = "to export an older model, name one of `anabranch checkpoints`"
-    if not has_begun(folder):  # Its server is not an embedded one.
-        raise CheckpointError(f"{problem}, and its server cannot be read. Start that server; {remedy}")
-    log.warning("%s: opening the server's data", problem)
+    if merged is None:
+        if not has_begun(folder):  # The checkpoints are all that this folder has.
+            return folder
+        log.info("the event log does not show the last merge: opening the server's data")
+    else:
+        problem = f"the run merged {merged[1]:,} tokens, more than any checkpoint has"
+        if not has_begun(folder):  # Its server is not an embedded one.
+            raise CheckpointError(f"{problem}, and its server cannot be read. Start that server; {remedy}")
+        log.warning("%s: opening the server's data", problem)
     try:
         async with at_rest(folder, run) as url:
-            downloaded = await _from_server(url, scratch)
+            # After a power failure, the server's data can be older than the checkpoints.
+            if await _progress_on_server(url) <= _saved(str(folder)):
+                return folder
+            return await _from_server(url, scratch)
     except (AnabranchError, OSError) as error:
         raise CheckpointError(f"{error}; {remedy}") from None
-    # After a power failure, the server's data can be older than the checkpoints.
-    if _saved(str(scratch)) > _saved(str(folder)):
-        return downloaded
-    return folder
+
+
+async def _progress_on_server(url: RunUrl) -> Progress:
+    async with operator(url) as redis:
+        view = await read_view(redis, Keys(url.run), 0, 0)
+    if view is None or not view.head.tokens:
+        return _NOTHING
+    return number_of(view.head.timeline), view.head.tokens
 
 
 def _saved(directory: str) -> Progress:
@@ -109,17 +125,17 @@ def _saved(directory: str) -> Progress:
             for checkpoint in list_checkpoints(directory)
         )
     except CheckpointError, ValueError:
-        return -1, 0
+        return _NOTHING
 
 
 def _last_merge(folder: Path) -> Progress | None:
-    """Return how far the last merge near the end of the event log got."""
+    """Return how far the last merge, or lockstep's last snapshot, near the end of the event log got."""
     with suppress(FileNotFoundError), (folder / FILE_NAME).open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
         for line in reversed(file.readlines()):
             with suppress(ValueError, LookupError, TypeError, AttributeError):  # The line may be cut off.
                 event = json.loads(line)
-                if event["kind"] == "merged":
+                if event["kind"] in ("merged", "job"):
                     return number_of(event["timeline"]), int(event["tokens"])
     return None
 

@@ -177,6 +177,13 @@ async def end_after_the_last_checkpoint(folder):
         return await train(running, "b")
 
 
+async def test_a_missing_event_log_is_no_proof_that_the_checkpoint_is_current(tmp_path):
+    current = await end_after_the_last_checkpoint(folder := tmp_path / "run")
+    (folder / "tape.jsonl").unlink()
+    source = await model_source.current_at_rest(folder, "run", tmp_path / "scratch")
+    np.testing.assert_array_equal(weights(source), current)
+
+
 @pytest.mark.parametrize("has_given_its_status", [False, True])
 async def test_a_server_that_ends_during_an_export_is_read_from_its_data(tmp_path, monkeypatch, has_given_its_status):
     """The server of a killed `up` still listens for a moment, and its status still names a leader."""

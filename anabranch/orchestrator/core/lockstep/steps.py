@@ -276,10 +276,11 @@ def snapshot_fetched(state: State, event: SnapshotFetched, now: float) -> Iterat
         fragment.digest = digest
         yield Commit(reason, round_number, fragment.index, fragment.version)
     yield ReplaceBlob(reason, deal.snapshot.optimizers, published.optimizers)
-    yield Note(reason, "job", {"step": deal.step}, NOT_ON_TERMINAL)
     state.applied_parameter_tokens += lockstep.tokens * sum(state.sizes)
     state.summed_parameter_tokens += lockstep.tokens * sum(state.sizes)
     lockstep.tokens = 0
+    reached = {"step": deal.step, "timeline": state.timeline, "tokens": state.tokens}  # `export` reads the last two.
+    yield Note(reason, "job", reached, NOT_ON_TERMINAL)
     snapshot = StepSnapshot(
         number=deal.number,
         step=deal.step,
