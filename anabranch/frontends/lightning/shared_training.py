@@ -104,6 +104,8 @@ class SharedEpochLoop:
         if self._step:
             self._counters.resume(self._step, self.worker.epoch_position(self._step), script.accumulation)
             self._monitors.catch_up_plateaus()
+        if self._step >= self.worker.total_steps:  # Only an average's epoch is left, and it replaces the weights.
+            self.worker.stop(self._step, "the script's last epoch has ended")
         wrap(stack, self._loop, "run", self._run_epoch)
         wrap(stack, trainer.fit_loop, "on_run_end", self._end)
 

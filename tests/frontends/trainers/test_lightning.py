@@ -315,8 +315,10 @@ async def test_an_average_gets_its_statistics_from_a_loader_with_processes(run_u
         return module.net[0].running_mean.tolist()
 
     async with bench(run_url, spec_of(run_name)) as run:
-        for checkpoint in (None, tmp_path / "0.ckpt"):
+        for checkpoint in (None, tmp_path / "0.ckpt", tmp_path / "1.ckpt"):
             assert await asyncio.to_thread(fit, run.url, checkpoint) == [11, 12]
+    async with bench(f"{run_url}-new", spec_of(f"{run_name}-new")) as run:  # Only that epoch is left.
+        assert await asyncio.to_thread(fit, run.url, tmp_path / "1.ckpt") == [11, 12]
 
 
 @pytest.mark.parametrize("earlier_run", [[], ["best.ckpt", "last.ckpt"]])
