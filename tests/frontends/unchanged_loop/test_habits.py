@@ -37,6 +37,7 @@ REASONS = {
     "recurrent": "carries a recurrent state",
     "table": "keeps its outputs for each example",
     "penalties": "a list of penalties",
+    "kept_outputs no_loader": "false figures: those from outputs that it collects",
     "late_targets": "start it again without repetitions",
     "ends_at_equal_loss": "start it again without repetitions",
     "ends_at_equal_loss no_loader long_steps": "start it again without repetitions",
@@ -79,6 +80,8 @@ def test_harmless_habits_are_divided(machines, seed):
     habits = {habit for habit in DIVIDED if draw.random() < 0.35}
     if "steps_in_hooks" in habits:
         habits.discard("scaler")
+    if "no_loader" in habits:
+        habits.discard("kept_outputs")
     assert sum(compare(machines, sorted(habits))) < 1.3 * BATCHES, machines.logs()
 
 

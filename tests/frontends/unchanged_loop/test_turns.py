@@ -54,8 +54,8 @@ def test_the_backward_passes_mark_the_batches_of_a_loop_without_a_loader(machine
     assert machines.has_learned()
     assert has_counted_every_batch_once(machines)
     assert machines.share_of_examples() < 1.15
-    batches = [tuple(numbers) for name in "ab" for numbers in machines.notes(name, "numbers")[8:]]
-    assert len(set(batches)) == len(batches)
+    batches = [tuple(numbers) for name in "ab" for numbers in machines.notes(name, "numbers")[9:]]
+    assert len(set(batches)) == len(batches), "both compute only the first nine batches"
     assert machines.notes("a", "unannounced") == machines.notes("b", "unannounced")
 
 
