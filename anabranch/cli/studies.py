@@ -13,7 +13,17 @@ import typer
 
 from anabranch._util.loops import run_async
 from anabranch._util.recordings import ReplayResult
-from anabranch.cli.common import AsJson, Overrides, SpecPath, UrlOrLaunch, app, folder_of, running_url
+from anabranch.cli.common import (
+    AsJson,
+    Overrides,
+    SpecPath,
+    UrlOrLaunch,
+    app,
+    folder_of,
+    is_launch,
+    located,
+    running_url,
+)
 from anabranch.cli.reading import Commands
 from anabranch.errors import UsageError
 from anabranch.terminal.console import plain_console
@@ -199,16 +209,20 @@ def events(
 @app.command()
 def report(
     runs: Annotated[
-        list[str], typer.Argument(help="Run directories, URLs, or a folder written by `chaos`.", metavar="RUN…")
+        list[str], typer.Argument(help="Launches, run directories, URLs, or a folder of `chaos`.", metavar="RUN…")
     ],
     out: Annotated[Path, typer.Option(help="Output file.", metavar="FILE")] = Path("report.html"),
 ) -> None:
-    """Write a self-contained HTML report that compares one or more runs."""
-    from anabranch.report import collect, render
+    """Write a self-contained HTML report on one or more runs, or launches such as .anabranch/1."""
+    from anabranch.report import collect, of_launch, render
     from anabranch.terminal.console import busy
 
+    sections = []
     with busy(f"reading {', '.join(runs)}"):
-        out.write_text(render([section for run in runs for section in collect(run)]), encoding="utf-8")
+        for run in runs:
+            ended = of_launch(Path(run)) if is_launch(run) else None
+            sections += [ended] if ended else collect(located(run, accepts_copy=True))
+        out.write_text(render(sections), encoding="utf-8")
     typer.echo(f"written to {out}")
 
 

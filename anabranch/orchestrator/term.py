@@ -186,10 +186,18 @@ class Term:
         versions = global_model.matching([fragment.digest for fragment in state.fragments])
         if versions is None:
             return None
-        stored = pack_stored(state, self._broadcast, self._clock.now, self.history)
         return copy_run(
-            state, global_model.layout, versions, stored, global_model.description, self._tensor_fetcher()
+            state,
+            global_model.layout,
+            versions,
+            self.stored_state(),
+            global_model.description,
+            self._tensor_fetcher(),
         )
+
+    def stored_state(self) -> bytes:
+        """Return the core's state and the curves, as a checkpoint has them."""
+        return pack_stored(self.core.state, self._broadcast, self._clock.now, self.history)
 
     def _single_use_copy(self) -> RunCopy | None:
         if self.core.state.initialized:

@@ -5,31 +5,41 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections import deque
-from collections.abc import Iterable
+import shlex
+from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
 from anabranch._util.loops import run_async
-from anabranch.admin.operate import curves, happened, status
+from anabranch.admin.account import account_of, read_account
 from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.errors import CheckpointError, UsageError
+from anabranch.host.scheduler import records
+from anabranch.host.scheduler.records import JobRecord
+from anabranch.launch.ssh import summary
+from anabranch.launch.ssh.launch_folder import LaunchFolder
 from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.orchestrator.core.stored_state import saved_at
-from anabranch.orchestrator.reporting.event_log import ROUTINE, events_in
-from anabranch.orchestrator.reporting.history import RUN, RunHistory
+from anabranch.orchestrator.reporting.event_log import events_in
 from anabranch.orchestrator.storage.loading import state_of
 from anabranch.orchestrator.web.answers import to_json
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import unpack
 from anabranch.spec import parse_stored
 
-EVENTS_SHOWN = 300  # per run, excluding routine events
 STORM = ("calm", "storm")  # the two runs of `anabranch chaos`
 _HERE = resources.files("anabranch.report")
 _STATIC = resources.files("anabranch.orchestrator.web") / "static"
-_SHARED = ("axes.js", "charts.js", "dom.js", "format.js", "views.js")  # shared with the status page
+_SHARED = (
+    "axes.js",
+    "charts.js",
+    "dom.js",
+    "ending.js",
+    "format.js",
+    "script_curves.js",
+    "views.js",
+)  # shared with the status page
 _IMPORT = re.compile(r'from "\./(\w+\.js)"')
 
 
@@ -37,34 +47,55 @@ def collect(run: str) -> list[dict[str, Any]]:
     """Collect report data from a live run's URL, a run directory, or the folder of `anabranch chaos`."""
     if "://" in run:
         url = RunUrl.parse(run)
-        shown = run_async(status(url))
-        if "members" not in shown:
-            raise UsageError(f"{url.redacted}: {shown['phase']}")
-        return [_section(url.run, shown, run_async(curves(url)), run_async(happened(url, EVENTS_SHOWN)))]
+        return [{"title": url.run, **run_async(read_account(url))}]
     folder = Path(run)
     if all((folder / part / "run").is_dir() for part in STORM):
-        return [_recorded(folder / part / "run", part) for part in STORM]
-    return [_recorded(folder, folder.name or run)]
+        return [{"title": part, **_recorded(folder / part / "run")} for part in STORM]
+    title = folder.name or run
+    if folder.parent.name == records.JOBS:
+        title = f"{folder.absolute().parents[1].name}, job {folder.name}"
+    return [{"title": title, **_recorded(folder)}]
 
 
-def _recorded(folder: Path, title: str) -> dict[str, Any]:
+def of_launch(folder: Path) -> dict[str, Any] | None:
+    """Return the report data of a `launch --on` that has ended, or None if it has no summary."""
+    launch_folder = LaunchFolder(folder.absolute())
+    stored = summary.read(launch_folder)
+    if stored is None:
+        return None
+    title = f"{launch_folder.root.name}, launch {folder.name}"
+    return {"title": title, **(stored.run or {}), "launch": stored.model_dump(exclude={"run"})}
+
+
+def _recorded(folder: Path) -> dict[str, Any]:
     events = events_in(folder) if folder.is_dir() else ()
     try:
         checkpoint = read_checkpoint(folder, momenta=False)
     except CheckpointError as error:
         raise UsageError(f"{error}; `anabranch checkpoint` writes one for a live run") from None
-    state, history = state_of(checkpoint, parse_stored(checkpoint.manifest["spec"]))
-    shown = view(state, saved_at(unpack(checkpoint.state)["core"]))
+    spec = parse_stored(checkpoint.manifest["spec"])
+    copies = [checkpoint]
+    job, place = _job_in(folder)
+    if job is not None and (place / records.STATE).is_file() and (stored := (place / records.STATE).read_bytes()):
+        copies.append(replace(checkpoint, state=stored))
+    # The host stores a job's state after its last evaluation, but a job may have been resumed since.
+    newest = max(reversed(copies), key=lambda copy: state_of(copy, spec)[1].training_s)
+    state, history = state_of(newest, spec)
+    shown = view(state, saved_at(unpack(newest.state)["core"]))
     shown["ledger"] = ledger_rows(shown)
-    return _section(title, shown, history, events)
+    described = None if job is None else job.shown(shlex.quote(str(folder)), current=True)
+    return account_of(shown, history, events, described)
 
 
-def _section(
-    title: str, shown: dict[str, Any], history: RunHistory, events: Iterable[dict[str, Any]]
-) -> dict[str, Any]:
-    rare = deque((event for event in events if event["kind"] not in ROUTINE), maxlen=EVENTS_SHOWN)
-    entries = [{key: event.get(key) for key in ("time", "kind", "reason")} for event in rare]
-    return {"title": title, "shown": shown, "curves": history.run.columns(RUN), "events": entries}
+def _job_in(folder: Path) -> tuple[JobRecord | None, Path]:
+    """Return the job of a run directory or of its `jobs/N`, and that job's folder."""
+    if folder.parent.name == records.JOBS:
+        jobs = [job for job in records.read_all(folder.parents[1]) if str(job.number) == folder.name]
+        return (jobs[0] if jobs else None), folder
+    jobs = records.read_all(folder)
+    if not jobs or jobs[-1].closed:
+        return None, folder
+    return jobs[-1], records.folder_of(folder, jobs[-1].number)
 
 
 def render(runs: list[dict[str, Any]]) -> str:

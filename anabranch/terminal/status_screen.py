@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.status.view import needs_attention
 from anabranch.terminal.console import plain_console, print_line
 from anabranch.terminal.launch_summary import heading, machines_table, time_line
 from anabranch.terminal.tables import ledger_table, members_table, network_lines, serving_lines
-from anabranch.terminal.wording import RecentLoss, loss_text, progress_line, quantity, sentence, share_done
+from anabranch.terminal.wording import loss_text, progress_line, quantity, sentence, share_done
 
 
 def print_status(console: Console, shown: dict[str, Any]) -> None:
@@ -62,7 +62,7 @@ def _launch_standing(shown: dict[str, Any]) -> Text:
     title = heading(shown["host"]["launch"]) if "host" in shown else "the launch"
     lines = [_phase_and_findings(Text(title, style="bold"), shown)]
     if shown.get("job"):
-        lines += [Text(progress_line(shown, RecentLoss().take(shown, 0.0))), Text(time_line(shown))]
+        lines += [Text(progress_line(shown)), Text(time_line(shown))]
     return Text("\n").join(filter(None, lines))
 
 

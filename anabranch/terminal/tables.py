@@ -60,7 +60,7 @@ def job_lines(jobs: list[dict[str, Any]]) -> list[str]:
         ]
         what = ", ".join(f"{name} {settings[name]}" for name in _JOB_SETTINGS if name in settings)
         lines.append(f"job {job['number']}: {', '.join(filter(None, figures))}")
-        more = {"trains": what, "changed": job["change"], "export": job["export"]}
+        more = {"trains": what, "ended": job["interruption"], "changed": job["change"], "export": job["export"]}
         lines += [f"  {name + ':':<9}{text}" for name, text in more.items() if text]
     return lines or ["no script has started a job here"]
 

@@ -8,7 +8,6 @@ import math
 import re
 import time
 from collections.abc import Callable
-from statistics import fmean
 from typing import Any
 
 from anabranch._util.values import brief, count_text, duration_text
@@ -68,32 +67,6 @@ def summary_line(shown: dict[str, Any]) -> str:
     return f"{shown['phase']}: " + ", ".join(part for part in parts if part)
 
 
-class RecentLoss:
-    """The mean of the losses that the training workers have reported lately, since that of one step is noisy."""
-
-    def __init__(self) -> None:
-        self._reports: dict[tuple[str, int], tuple[float, float]] = {}  # by worker and step: the time and the loss
-
-    def take(self, shown: dict[str, Any], now: float) -> float | None:
-        spares = (shown.get("job") or {}).get("spares", ())
-        training = [
-            member for member in shown.get("members", ()) if not member["gone"] and member["name"] not in spares
-        ]
-        latest = {
-            (member["name"], member["steps"]): member["loss"] for member in training if member["loss"] is not None
-        }
-        kept = {
-            key: report for key, report in self._reports.items() if key in latest or now - report[0] < SUMMARY_EVERY_S
-        }
-        if latest:
-            self._reports = {key: (now, loss) for key, loss in latest.items()} | kept
-        else:
-            self._reports = {}
-        if not latest:
-            return None
-        return fmean(loss for _, loss in self._reports.values())
-
-
 def share_done(shown: dict[str, Any]) -> float | None:
     """Return the job's progress. That of an unchanged loop is only known if its script reveals an end."""
     job = shown.get("job") or {}
@@ -102,10 +75,12 @@ def share_done(shown: dict[str, Any]) -> float | None:
     return shown.get("progress")
 
 
-def progress_line(shown: dict[str, Any], loss: float | None) -> str:
+def progress_line(shown: dict[str, Any]) -> str:
     """Say how far training is, in the job's own terms."""
     job = shown.get("job") or {}
     done = share_done(shown)
+    loss = shown.get("loss")
+    token_rate = shown.get("pace", {}).get("trained_per_s") if job.get("has_text") else None
     left_s = shown.get("pace", {}).get("left_s")
     real_interval = shown.get("pace", {}).get("sync_interval_steps") or 0
     interval = max(shown["settings"]["inner_steps"], round(real_interval))
@@ -122,6 +97,7 @@ def progress_line(shown: dict[str, Any], loss: float | None) -> str:
         reached if done is None else f"{reached} ({done:.0%})",
         f"loss {loss:.4g}" if loss is not None else "",
         f"held-out loss {shown['heldout'][-1][1]:.4g}" if shown["heldout"] else "",
+        f"{quantity(token_rate)} tokens/s" if token_rate else "",
         count_text(shown["live"], "worker") + (f" ({len(spares)} spare)" if spares else ""),
         "in lockstep" if job.get("lockstep") else f"sync interval {interval:,}",
         f"about {duration_text(max(1, round(left_s)))} left" if left_s else "",
@@ -136,7 +112,7 @@ class _Narrator:
         self._progress_at = -math.inf
         self._obstacle = ""
 
-    def fields(self, shown: dict[str, Any], now: float, loss: float | None) -> dict[str, Any]:
+    def fields(self, shown: dict[str, Any], now: float) -> dict[str, Any]:
         """Return the `extra` of the summary's log record (`cli/logs.py`)."""
         finding = next((finding for finding in shown.get("findings", ()) if finding["says"] == shown["phase"]), None)
         if finding is not None and finding["kind"] not in _PASSING:
@@ -152,7 +128,7 @@ class _Narrator:
             return {"plain": ""}
         self._progress_at = now
         has_progress_bar = (shown.get("job") or {}).get("step") is not None
-        return {"plain": progress_line(shown, loss), "log_only": has_progress_bar}
+        return {"plain": progress_line(shown), "log_only": has_progress_bar}
 
 
 def _without_numbers(text: str) -> str:
@@ -165,19 +141,17 @@ async def report(current_status: Callable[[], dict[str, Any]]) -> None:
     logged_at = 0.0
     logged = ""
     narrator = _Narrator()
-    recent = RecentLoss()
     seen: dict[str, float] = {}  # when each finding was last seen, keyed by its text without numbers
     while True:
         shown = current_status()
         now = time.monotonic()
         line = summary_line(shown)
-        loss = recent.take(shown, now)
         news = f"{line} {shown.get('progress')}"
         if shown["phase"] != phase or (news != logged and now - logged_at >= SUMMARY_EVERY_S):
             phase = shown["phase"]
             logged_at = now
             logged = news
-            log.info("· %s", line, extra=narrator.fields(shown, now, loss))
+            log.info("· %s", line, extra=narrator.fields(shown, now))
         for finding in shown.get("findings", ()):
             about = _without_numbers(finding["says"])
             if now - seen.get(about, -math.inf) > NEWS_AFTER_S:

@@ -13,13 +13,15 @@ import pyarrow.parquet as pq
 import pytest
 from typer.testing import CliRunner
 
+from anabranch.admin.account import EVENTS_SHOWN, account_of
 from anabranch.admin.operate import event_log, happened, obeyed
 from anabranch.cli import app
 from anabranch.errors import UsageError
+from anabranch.launch.ssh.launch_folder import LaunchFolder, LaunchRecord
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.reporting.event_log import ROUTINE, events_in
 from anabranch.queue.client.url import RunUrl
-from anabranch.report import EVENTS_SHOWN, _section, collect, render
+from anabranch.report import collect, of_launch, render
 from anabranch.terminal.spreadsheets import EVENT_COLUMNS, write_events
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.member.synthetic import Pace
@@ -84,11 +86,11 @@ async def test_the_event_log_from_the_server_and_from_files(run_url: str, run_na
 
 def test_of_a_long_run_a_report_has_the_newest_events() -> None:
     events = [{"id": number, "time": number, "kind": "joined", "reason": "x"} for number in range(EVENTS_SHOWN + 5)]
-    told = _section("run", {}, history.RunHistory(), events)["events"]
+    told = account_of({}, history.RunHistory(), events)["events"]
     assert [event["time"] for event in told] == list(range(5, EVENTS_SHOWN + 5))
     assert told[0] == {"time": 5, "kind": "joined", "reason": "x"}
     routine = [{**event, "kind": "merged"} for event in events]
-    assert _section("run", {}, history.RunHistory(), [*events[:2], *routine])["events"] == [
+    assert account_of({}, history.RunHistory(), [*events[:2], *routine])["events"] == [
         {"time": number, "kind": "joined", "reason": "x"} for number in (0, 1)
     ]
 
@@ -101,11 +103,13 @@ def test_a_run_that_goes_on_is_told_of_by_its_url(monkeypatch):
         assert url == RunUrl.parse(WHERE)
         return what
 
-    monkeypatch.setattr("anabranch.report.status", lambda url: answer(url, shown))
-    monkeypatch.setattr("anabranch.report.curves", lambda url: answer(url, curves))
-    monkeypatch.setattr("anabranch.report.happened", lambda url, most: answer(url, events[-most:]))
+    monkeypatch.setattr("anabranch.admin.account.status", lambda url: answer(url, shown))
+    monkeypatch.setattr("anabranch.admin.account.curves", lambda url: answer(url, curves))
+    monkeypatch.setattr("anabranch.admin.account.posted_jobs", lambda url: answer(url, [{"number": 1}]))
+    monkeypatch.setattr("anabranch.admin.account.happened", lambda url, most: answer(url, events[-most:]))
     columns = curves.run.columns(history.RUN)
-    assert collect(WHERE) == [{"title": "mine", "shown": shown, "curves": columns, "events": events}]
+    figures = {"job": {"number": 1}, "training_s": 0, "loss": None}
+    assert collect(WHERE) == [{"title": "mine", "shown": shown, "curves": columns, "events": events, **figures}]
     del shown["members"]
     with pytest.raises(UsageError, match=r"^redis://:\*\*\*@127\.0\.0\.1:0/0\?run=mine: training$"):
         collect(WHERE)
@@ -167,3 +171,18 @@ def test_text_of_a_run_cannot_end_the_script_that_holds_it(tmp_path):
     assert "\\u003c/script>" in page
     titles = re.findall(r'"title":"(\w+(?: \(\d\))?)"', render([{"title": name} for name in ("a", "b", "a", "a")]))
     assert titles == ["a", "b", "a (2)", "a (3)"]
+
+
+def test_the_summary_of_a_launch_opens_without_its_host(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    folder = LaunchFolder.create(tmp_path)
+    folder.store(LaunchRecord(command=["python", "train.py"], state="finished"))
+    folder.unlock()
+    ending = {"outcome": "failed", "says": "no machine could finish the job", "files": [], "omitted_files": 0}
+    (folder.path / "summary.json").write_text(json.dumps({"format": 1, "ending": ending}))
+    assert CliRunner().invoke(app, ["report", ".anabranch/1"]).exit_code == 0
+    assert ending["says"] in (tmp_path / "report.html").read_text("utf-8")
+    for damaged in ("", "{", json.dumps({"format": 2, "ending": ending})):
+        (folder.path / "summary.json").write_text(damaged)
+        with pytest.raises(UsageError, match=r"summary\.json cannot be read"):
+            of_launch(folder.path)

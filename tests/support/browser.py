@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import shlex
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from playwright.async_api import Browser, ConsoleMessage, Page, async_playwright
@@ -26,15 +29,25 @@ EVIL = '<img src=x onerror="window.hacked=1"><script>window.hacked=2</script>'
 DESK, PHONE = (1280, 900), (390, 844)
 
 
+def _starter(folder: Path, prefix: Sequence[str]) -> Path:
+    command = shlex.join([*prefix, str(require(chromium_path(), "chromium"))])
+    starter = folder / "chromium"
+    starter.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    starter.chmod(0o700)
+    return starter
+
+
 @asynccontextmanager
-async def launched() -> AsyncIterator[Browser]:
-    path = require(chromium_path(), "chromium")
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=path, args=FLAGS)
-        try:
-            yield browser
-        finally:
-            await browser.close()
+async def launched(prefix: Sequence[str] = ()) -> AsyncIterator[Browser]:
+    """`prefix` is a command that starts the browser, such as one that enters a network namespace."""
+    with TemporaryDirectory() as folder:
+        starter = _starter(Path(folder), prefix)
+        async with async_playwright() as playwright:
+            browser = await playwright.chromium.launch(executable_path=starter, args=FLAGS)
+            try:
+                yield browser
+            finally:
+                await browser.close()
 
 
 @dataclass

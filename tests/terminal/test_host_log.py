@@ -37,7 +37,7 @@ TRAINING = {
     "settings": {"inner_steps": 8},
     "job": {"step": 50, "steps": 200},
     "pace": {"left_s": 300.0},
-    "members": [{"name": name, "steps": 1, "loss": loss, "gone": name == "c"} for loss, name in enumerate("abc", 1)],
+    "loss": 1.5,
 }
 
 
@@ -106,18 +106,9 @@ def test_json_and_debugging_keep_every_event(terminal, options):
     assert all(kind in line and reason in line for (kind, reason, *_), line in zip(EVENTS, lines(), strict=True))
 
 
-def test_a_spare_is_counted_but_its_old_loss_is_not():
-    shown = TRAINING | {"job": {"spares": ["b"]}}
-    assert "loss 1, 2 workers (1 spare)," in wording.progress_line(shown, wording.RecentLoss().take(shown, 0.0))
-
-
-def test_the_loss_is_the_mean_of_the_recent_steps_and_counts_each_once():
-    def take(now, steps, loss):
-        return recent.take({"members": [{"name": "a", "gone": False, "steps": steps, "loss": loss}]}, now)
-
-    recent = wording.RecentLoss()
-    assert [take(*one) for one in ((0, 1, 4.0), (1, 1, 4.0), (2, 2, 1.0), (3, 3, 1.0))] == [4, 4, 2.5, 2]
-    assert take(100, 3, 1.0) == 1, "a long step keeps its loss"
+def test_a_language_model_gets_its_tokens_per_second():
+    shown = TRAINING | {"job": {"spares": ["b"], "has_text": True}, "pace": {"trained_per_s": 12345.0}}
+    assert "loss 1.5, 12.3k tokens/s, 2 workers (1 spare)," in wording.progress_line(shown)
 
 
 async def test_the_progress_and_each_obstacle_are_told_once(terminal, monkeypatch):

@@ -57,7 +57,7 @@ def as_watch(console):
 
 
 def test_a_job_in_lockstep_has_no_sync_interval():
-    line = progress_line(STATUS | {"job": STATUS["job"] | {"lockstep": True}}, None)
+    line = progress_line(STATUS | {"job": STATUS["job"] | {"lockstep": True}})
     assert "2 workers (1 spare), in lockstep, about 5 min left" in line
 
 
@@ -89,6 +89,7 @@ def test_a_log_does_not_join_new_progress_with_earlier_states_of_the_machines(ca
 def test_a_loops_remaining_time_follows_its_revealed_end():
     rounds = dict.fromkeys(["all arrived", "grace expired", "abandoned"], 0)
     shown = STATUS | {"rounds": rounds, "data": None, "participating": 1, "goodput": None, "memory": 0}
+    shown |= {"trained": 0, "logged": {}}
     history = RunHistory()
     left = []
     for second, end in enumerate([None, None, 100, 400, None], 1):

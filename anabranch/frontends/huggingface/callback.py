@@ -19,6 +19,7 @@ from anabranch.frontends.huggingface.problem_type import predicted_problem_type
 from anabranch.frontends.huggingface.step_counter import StepCounter
 from anabranch.frontends.trainers.callback_base import CallbackBase
 from anabranch.frontends.trainers.supported import refuse_deepspeed
+from anabranch.queue.protocol.messages import SCRIPT_LOSS
 from anabranch.workers import data_order
 from anabranch.workers.common.notes import show
 from anabranch.workers.common.patching import wrap
@@ -183,6 +184,7 @@ class AnabranchCallback(CallbackBase, TrainerCallback):  # type: ignore[misc]  #
         logs = logs or {}
         if isinstance(logs.get("loss"), float):
             self._logged_loss = logs["loss"]
+            self._report_metrics({SCRIPT_LOSS: logs["loss"]})
         evaluated = [name for name in logs if name.startswith("eval_") and not name.endswith(("time", "_per_second"))]
         self._report_metrics({name: logs[name] for name in evaluated})
 

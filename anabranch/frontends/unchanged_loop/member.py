@@ -240,7 +240,7 @@ class LoopMember:
     def _count_step(self, trained: list[TrackedBatch]) -> None:
         self._catch_up.rejoin()
         self._link.set_idle(is_idle=False)
-        self._admitted.session.step(max(1, sum(batch.size for batch in trained)), self._parts.passes.last_loss)
+        self._admitted.session.step(max(1, sum(batch.size for batch in trained)), self._parts.passes.step_loss)
         self._parts.guards.schedule_check.observe(trained, self._parts.optimizers.rates())
         self._advice.after_training(self._link.status, self._pacing.speed)
 

@@ -1,6 +1,6 @@
 """The machines that the launchers of `launch --on` have announced (`queue/protocol/host.py`).
 
-They are only shown. No decision of the host depends on them.
+They are only shown, except that the host of a launch waits for its launcher's last one.
 """
 
 from __future__ import annotations
@@ -56,6 +56,19 @@ class Announcements:
         self.launch_folder = ""  # of the launch that has started this host, if one has
         self.heading: dict[str, Any] | None = None  # of that launch
         self.script_curves = ScriptCurves()
+        self._last: Announcement | None = None  # of that launch, once it has ended
+
+    @property
+    def ending(self) -> dict[str, Any] | None:
+        """How the launch that has started this host has ended."""
+        return self._last.ending.model_dump() if self._last is not None and self._last.ending is not None else None
+
+    @property
+    def awaits_ending(self) -> bool:
+        """Whether that launch's launcher is there, and will say how it has ended."""
+        self._forget_silent()
+        is_there = any(name_in(visit_id) == Announcement.OWNER for visit_id in self._received)
+        return is_there and bool(self.launch_folder) and self._last is None
 
     async def listen(self) -> None:
         """Follow the announcements until cancelled."""
@@ -82,7 +95,8 @@ class Announcements:
         try:
             announcement = Announcement.model_validate_json(data)
         except ValueError:  # Its launcher has withdrawn it, or is of a later release.
-            if self._received.pop(visit_id, None) and self.heading and name_in(visit_id) == Announcement.OWNER:
+            is_own = self.heading and name_in(visit_id) == Announcement.OWNER
+            if self._received.pop(visit_id, None) and is_own and self._last is None:
                 await self._redis.unlink(self._keys.host_launch)
             return
         self._received[visit_id] = _ReceivedAnnouncement(
@@ -94,9 +108,10 @@ class Announcements:
     async def _note_own_launch(self, announcement: Announcement) -> None:
         self.launch_folder = announcement.launch_folder
         self.script_curves = announcement.script_curves or self.script_curves
+        self._last = announcement if announcement.ending is not None else None
         if announcement.heading is not None:
             self.heading = announcement.heading.model_dump()
-            for_status = {"launch": self.heading, "fleet": self.shown(MACHINES_ANNOUNCED)}
+            for_status = {"launch": self.heading, "fleet": self.shown(MACHINES_ANNOUNCED), "ending": self.ending}
             await self._redis.set(self._keys.host_launch, json.dumps(for_status), ex=int(SILENT_S))
 
     def _has_room(self, visit_id: str) -> bool:
@@ -119,5 +134,7 @@ class Announcements:
         """Describe the machines for the page. Those that train come last, since they need no attention."""
         self._forget_silent()
         machines = [machine for received in self._received.values() for machine in received.machines]
+        if self._last is not None:
+            machines = list(self._last.machines)
         machines.sort(key=lambda machine: machine.state == "training")
         return [machine.shown() for machine in machines[:limit]]

@@ -197,6 +197,8 @@ class Host:
             "fleet": self._announcements.shown(MAX_MACHINES_SHOWN),
             "script_files": self._announcements.script_files(),
             "launch": self._announcements.heading,
+            "ending": self._announcements.ending,
+            "speedup": self._jobs.current.speedup if self._jobs.all else None,
         }
 
     def script_curves(self) -> dict[str, Any]:
@@ -233,7 +235,7 @@ class Host:
         await self._answer_scripts()
         await self._earlier_jobs.end_unused()
         await self._keep_weights()
-        if self._exit_policy.should_exit():
+        if self._exit_policy.should_exit() and not self._announcements.awaits_ending:
             self.done.set()
 
     async def _answer_scripts(self) -> None:

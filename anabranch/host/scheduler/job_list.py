@@ -31,6 +31,7 @@ class JobList:
         self.revision = 0  # rises whenever the page should load the list again
         self.written_at = 0.0
         self._updated_at = 0.0
+        self._result: tuple[object, ...] = ()  # the figures of the current job that are stored as soon as they change
         self._news = news
         self._disk = ThreadPoolExecutor(1, "anabranch job list")  # A cancelled write must not overtake a later one.
 
@@ -66,12 +67,14 @@ class JobList:
         passed_s = now - self._updated_at
         if not (write or passed_s >= UPDATE_INTERVAL_S or _is_outdated(job, state)):
             return
-        result_before = (job.state, job.exported, job.metric)
         job.spec = job.spec or state.spec.model_dump(mode="json")
         summary.update(job, synchronizer, term, min(passed_s, 2 * UPDATE_INTERVAL_S))
         self._updated_at = now
-        has_new_result = result_before != (job.state, job.exported, job.metric)
-        if job.state == "training":
+        result = _result_of(job, state)
+        has_new_result = result != self._result
+        self._result = result
+        is_training = job.state == "training" and not job.interruption
+        if is_training:
             self.revision += 1
             is_write_due = now - self.written_at > WRITE_INTERVAL_S
         else:
@@ -79,7 +82,8 @@ class JobList:
                 self.revision += 1
             is_write_due = has_new_result
         if write or is_write_due:
-            await self._write(job)
+            # The report of a job that has ended needs its last evaluation, which comes after its last checkpoint.
+            await self._write(job, None if is_training or not state.initialized else term.stored_state())
 
     async def add_outline(self, job: JobRecord, outline: Outline) -> None:
         """Let a script describe the job from now on, unless an equal one does already."""
@@ -91,14 +95,19 @@ class JobList:
             self.revision += 1
             await self._write(job)
 
-    async def _write(self, job: JobRecord) -> None:
+    async def _write(self, job: JobRecord, state: bytes | None = None) -> None:
         """A slow disk must not hold up the merges and the page, which share this thread."""
         if job.outlines or job.number > 1 or (job.task and self.is_toy(TaskSpec())):
             try:
-                await asyncio.wrap_future(self._disk.submit(records.write, self.directory, job))
+                await asyncio.wrap_future(self._disk.submit(records.write, self.directory, job, state))
             except UsageError as error:  # The job goes on, and the next one cannot begin.
                 self._news.warning(f"the summary of job {job.number} is not stored: {error}")
         self.written_at = time.monotonic()
+
+
+def _result_of(job: JobRecord, state: State) -> tuple[object, ...]:
+    metrics = dict(state.scores.logged)
+    return job.number, job.state, job.interruption, job.exported, job.metric, metrics, len(state.members)
 
 
 def _is_outdated(job: JobRecord, state: State) -> bool:

@@ -55,7 +55,7 @@ async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Syn
     if state.initialized and not job.exported:
         changes["exported"] = "newest"
     closed = job.model_copy(update=changes)
-    await asyncio.to_thread(records.close, directory, closed, stored)
+    await asyncio.to_thread(records.write, directory, closed, stored)
     return closed
 
 

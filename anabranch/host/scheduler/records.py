@@ -2,7 +2,7 @@
 
 The current job's files are where a run with one job has them. To make room for the next job:
 
-1. `close` stores the job's final state and marks its summary as closed. From here on, a restart completes the move.
+1. `write` stores the job's final state and marks its summary as closed. From here on, a restart completes the move.
 2. `move_files` moves its checkpoints, event log and journal to `jobs/N`, which is then a run directory for `export`,
    `checkpoints` and `replay`.
 3. The host replaces the run on the server, and writes the next job's summary.
@@ -63,6 +63,7 @@ class JobRecord(BaseModel):
     dropped: list[str] = []  # the names that stay banned in the next job
     closed: bool = False
     interrupted: bool = False  # It gave way while it had no workers, and its script can continue it.
+    interruption: str = ""  # why its last worker has gone, while it is unfinished and has none
     continues: int = 0  # the interrupted job with whose checkpoints it began
     awaits_checkpoints: bool = False  # They are not copied yet.
 
@@ -78,7 +79,8 @@ class JobRecord(BaseModel):
             export = f"anabranch export {where} weights"
             if self.exported == "best":
                 export += " --best"
-        more = {"current": current, "settings": self._settings(), "export": export}
+        is_interrupted = self.interrupted or (self.state == "training" and bool(self.interruption))
+        more = {"current": current, "interrupted": is_interrupted, "settings": self._settings(), "export": export}
         return self.model_dump(mode="json", exclude=hidden) | more
 
     def _settings(self) -> dict[str, str]:
@@ -124,18 +126,14 @@ def _first_problem(error: ValidationError) -> str:
     return ": ".join(filter(None, [".".join(map(str, problem["loc"])), problem["msg"]]))
 
 
-def write(directory: Path, job: JobRecord) -> None:
-    """Store a job's summary. Raises `UsageError` on a full disk."""
+def write(directory: Path, job: JobRecord, state: bytes | None = None) -> None:
+    """Store a job's summary, after its `state` if that is given. Raises `UsageError` on a full disk."""
     folder = RunDirectory(folder_of(directory, job.number))
+    if state is not None:
+        folder.write_bytes(STATE, state)
     folder.write(SUMMARY, job.model_dump_json())
     if not job.closed:  # `export` then finds the current job by its number too.
         Remembered(folder.path).store("checkpoints", lookup.location_of(directory.absolute()))
-
-
-def close(directory: Path, job: JobRecord, state: bytes) -> None:
-    """Store the job's final state, and then its closed summary. Raises `UsageError` on a full disk."""
-    RunDirectory(folder_of(directory, job.number)).write_bytes(STATE, state)
-    write(directory, job)
 
 
 def move_files(directory: Path, number: int) -> None:

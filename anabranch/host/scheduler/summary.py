@@ -7,7 +7,7 @@ import time
 
 from anabranch.host.scheduler.records import JobRecord, Metric
 from anabranch.orchestrator.core.job import progress
-from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.reporting.history import RUN
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.term import Term
@@ -21,13 +21,14 @@ def update(job: JobRecord, synchronizer: Synchronizer, term: Term, passed_s: flo
     state = term.core.state
     checkpoints = synchronizer.checkpoints.listed if synchronizer.checkpoints is not None else []
     if job.state == "training":
-        _update_workers_and_time(job, state)
+        _update_workers_and_time(job, state, term.history.training_s)
     if state.job is not None and state.job.stage == "trained":
         job.state = "finished"
     elif state.stopped:
         job.state = "stopped"
     else:
         job.state = "training"
+    job.interruption = _interruption(state) if job.state == "training" else ""
     _update_speedup(job, state, passed_s)
 
     # The export should be the model that the scripts have ended on. A new leader forgets that they loaded the best.
@@ -39,22 +40,31 @@ def update(job: JobRecord, synchronizer: Synchronizer, term: Term, passed_s: flo
 
     columns = term.history.run.columns(RUN)
     done = _share_done(state)
-    job.curve = _curve(list(zip(columns["tokens"], columns["loss"], strict=True)), state.tokens, done)
-    job.heldout = _curve(list(state.heldout), state.tokens, done)
-    _update_metric(job, [checkpoint.score for checkpoint in checkpoints if checkpoint.score is not None])
+    tokens = state.tokens + (state.lockstep.tokens if state.lockstep is not None else 0)
+    job.curve = _curve(list(zip(columns["tokens"], columns["loss"], strict=True)), tokens, done)
+    job.heldout = _curve(list(state.heldout), tokens, done)
+    scores = [checkpoint.score for checkpoint in checkpoints if checkpoint.score is not None]
+    _update_metric(job, scores, term.history.loss)
 
 
-def _update_workers_and_time(job: JobRecord, state: State) -> None:
+def _update_workers_and_time(job: JobRecord, state: State, training_s: float) -> None:
     names = [member.name for member in state.members.values() if member.is_worker]
     job.workers = list(dict.fromkeys([*job.workers, *names]))[:MAX_WORKERS]
     for member in state.members.values():
         job.task = job.task or member.register.task
     if job.began is None and names:
         job.began = time.time()
-    if job.began is None:
-        job.seconds = None
-    else:
-        job.seconds = max(0.0, time.time() - job.began)
+    job.seconds = None if job.began is None else training_s
+
+
+def _interruption(state: State) -> str:
+    """Say why the job's last worker has gone, or return "" while it has one."""
+    workers: list[Departed | Member] = [one for one in state.departed if one.role == "worker"]
+    workers += [one for one in state.members.values() if one.is_worker]
+    if not workers or not all(one.gone for one in workers):
+        return ""
+    last = max(workers, key=lambda one: one.seen_at)
+    return f"its last worker was {last.name}: {last.gone}"
 
 
 def _update_speedup(job: JobRecord, state: State, passed_s: float) -> None:
@@ -71,15 +81,13 @@ def _update_speedup(job: JobRecord, state: State, passed_s: float) -> None:
         job.speedup += (speedup - job.speedup) * passed_s / job.sampled_s
 
 
-def _update_metric(job: JobRecord, scores: list[float]) -> None:
+def _update_metric(job: JobRecord, scores: list[float], loss: float | None) -> None:
     if job.heldout:
         job.metric = Metric(name="held-out loss", value=job.heldout[-1][1])
     elif scores:
         job.metric = Metric(name="score", value=scores[-1])
-    elif job.curve:  # One step's loss is noisy, so the last tenth is averaged.
-        count = max(1, len(job.curve) // 10)
-        losses = [loss for _, loss in job.curve[-count:]]
-        job.metric = Metric(name="training loss", value=sum(losses) / len(losses))
+    elif loss is not None and math.isfinite(loss):
+        job.metric = Metric(name="training loss", value=loss)
 
 
 def _share_done(state: State) -> float:

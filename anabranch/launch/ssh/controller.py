@@ -13,6 +13,7 @@ The controller only decides what comes next. These parts do the work, in tasks o
 | `Mirror` | brings one worker's finished files home during the job |
 | `Removal` | takes a machine out of the running job |
 | `Retrieval` | fetches whatever `holdings.py` lists |
+| `summary.py` | says how the launch has ended, for the page and the report |
 | `ending.py` | names what is left, and runs the command of `--at-end` |
 """
 
@@ -28,12 +29,12 @@ from anabranch._util.system import processes
 from anabranch._util.system.signals import calling_in_loop
 from anabranch._util.values import list_some
 from anabranch.errors import AnabranchError, ServerError, UsageError
-from anabranch.launch.ssh import data_deletion, ending, requests
+from anabranch.launch.ssh import data_deletion, ending, requests, summary
 from anabranch.launch.ssh.context import LaunchContext, opened
 from anabranch.launch.ssh.display import time_report
 from anabranch.launch.ssh.display.screen import Screen
 from anabranch.launch.ssh.display.script_curves import CurveReader
-from anabranch.launch.ssh.display.status_page import LaunchDescription, announce
+from anabranch.launch.ssh.display.status_page import LaunchDescription, announce, announce_ending
 from anabranch.launch.ssh.ending import EXIT_ERROR, EXIT_INTERRUPTED
 from anabranch.launch.ssh.host.hosting import Hosting
 from anabranch.launch.ssh.host.own_hosting import OwnHosting
@@ -43,12 +44,13 @@ from anabranch.launch.ssh.outputs.mirror import Mirror
 from anabranch.launch.ssh.outputs.retrieval import Retrieval
 from anabranch.launch.ssh.removal import Removal
 from anabranch.launch.ssh.requests import AttachRequest
+from anabranch.launch.ssh.summary import LaunchSummary
 from anabranch.launch.ssh.workers.job_watcher import JobWatcher
 from anabranch.launch.ssh.workers.machine_states import MachineStates, keep_showing
 from anabranch.launch.ssh.workers.pool import WorkerPool
 from anabranch.launch.ssh.workers.worker import WorkerState
 from anabranch.launch.ssh.workers.worker_output import WorkerOutput
-from anabranch.queue.protocol.host import MachineState
+from anabranch.queue.protocol.host import LaunchEnding, MachineState
 
 LATE_WORKERS_S = 60.0  # for the other workers that have trained, once one has finished
 UNNEEDED_HOST_S = 10.0  # for the host to exit, once the results have replaced its model
@@ -108,7 +110,18 @@ class Controller:
         self._job = JobWatcher(launch, self._hosting)
         self._pool = WorkerPool(launch, self._machines, self._hosting, self._job, self._output, self._states)
         self._mirror = Mirror(launch)
+        self._retrieval = Retrieval(launch, self._machines)
+        self._curves = CurveReader(launch.folder.root, self._notify)
+        self._description = LaunchDescription(
+            launch.folder,
+            self._record,
+            self._describe_machines,
+            self._mirror.checkpoints,
+            lambda: self._curves.curves,
+        )
+        self._figures: dict[str, Any] | None = None  # the host's last account of the job
         self._background: list[asyncio.Task[Any]] = []
+        self._announcing: list[asyncio.Task[None]] = []  # goes on while the files are fetched
         self._removals: dict[asyncio.Task[int], AttachRequest] = {}
         self._removal_lock = asyncio.Lock()
         self._display: asyncio.Task[None] | None = None  # runs until the end, and so shows the fetching too
@@ -130,6 +143,7 @@ class Controller:
             except AnabranchError:
                 if not self._record.is_detached:
                     ending.report(self._launch)
+                    await self._store_summary()
                 raise
             finally:
                 await self._end_tasks()
@@ -137,6 +151,7 @@ class Controller:
                 machines = self._machines.values()
                 was_stopped = self._was_stopped or bool(self._signal)
                 status = await ending.finish(self._launch, machines, status, was_stopped=was_stopped)
+                await self._store_summary()
                 data_deletion.mention(self._launch)
         finally:
             await asyncio.gather(*(machine.close() for machine in self._machines.values()))
@@ -181,7 +196,7 @@ class Controller:
         self._launch.screen.end_progress()
         if not self._record.is_detached:
             await self._pool.stop_workers()
-        await end_tasks(*self._background, *self._pool.tasks())
+        await end_tasks(*self._background, *self._announcing, *self._pool.tasks())
         await self._hosting.end(stops=not self._record.is_detached)
 
     # --- starting and supervising -------------------------------------------------------------------------
@@ -192,20 +207,17 @@ class Controller:
         self._pool.begin(attaches=self._attaches)
         if self._first_request:
             self._serve(self._first_request)
-        folder = self._launch.folder
-        reader = CurveReader(folder.root, self._notify)
-        description = LaunchDescription(
-            folder, self._record, self._describe_machines, self._mirror.checkpoints, lambda: reader.curves
-        )
+        description = self._description
         if not self._pool.is_stop_requested:
             watching = self._job.watch(lambda: self._pool.workers)
             self._background.append(asyncio.create_task(watching, name="read the run's status"))
-            announcing = announce(folder, self._hosting.current_url, description.announcement)
-            self._background.append(asyncio.create_task(announcing, name="announce the machines"))
+            announcing = announce(self._launch.folder, self._hosting.current_url, description.announcement)
+            self._announcing.append(asyncio.create_task(announcing, name="announce the machines"))
             mirroring = self._mirror.run(lambda: self._pool.workers)
             self._background.append(asyncio.create_task(mirroring, name="mirror the script's files"))
             if not self._record.url:
-                self._background.append(asyncio.create_task(reader.follow(self._mirror.logs), name="read the curves"))
+                reading = self._curves.follow(self._mirror.logs)
+                self._background.append(asyncio.create_task(reading, name="read the curves"))
         showing = keep_showing(self._launch.screen, self._describe_machines, description.heading)
         self._display = asyncio.create_task(showing, name="show the machines")
         return _Stage.SUPERVISING
@@ -264,7 +276,7 @@ class Controller:
 
     def _check_tasks(self) -> None:
         """Raise any unexpected error, and note the host's, which no longer matters once the job is trained."""
-        for task in (*self._pool.running_tasks(), *self._background, *self._removals):
+        for task in (*self._pool.running_tasks(), *self._background, *self._announcing, *self._removals):
             if task.done() and not task.cancelled():
                 task.result()
         if self._record.missing_inputs:
@@ -390,24 +402,24 @@ class Controller:
         self._record.exit_status = self._status_without_results
 
     async def _fetch(self) -> _Stage | int:
-        """End the host, bring the files home, and return the exit status."""
+        """Bring the files home, end the host, and return the exit status."""
         self._fetching_at = time.monotonic()
         if self._pool.unreached():
             self._notify(f"a worker may still run on {list_some(self._pool.unreached())}, which cannot be reached")
         await end_tasks(*self._background)
+        await self._hosting.settle()
         finished = self._pool.workers_with_results(self._mirror.worker)
         if finished:
             self._record.state = "collecting"
             self._record.is_trained = True
         self._record.is_detached = False  # From here on, nothing runs without a launcher.
         self._launch.store_record()
-        ending_host = asyncio.create_task(self._end_host(), name="end the host")
-        retrieval = Retrieval(self._launch, self._machines)
+        retrieval = self._retrieval
         # Files outside the project are where the user wants them, unless their machine is about to be given up.
         wants_outside = bool(self._record.at_end) and not self._was_stopped
         names = [worker.name for worker in finished]
-        fetching = asyncio.create_task(retrieval.run(names, ending_host, outside=wants_outside), name="fetch")
-        self._background = [ending_host, fetching]
+        fetching = asyncio.create_task(retrieval.run(names, self._end_host, outside=wants_outside), name="fetch")
+        self._background = [fetching]
         while not fetching.done():
             await asyncio.wait([fetching], timeout=POLL_INTERVAL_S)
             if self._signal:
@@ -430,7 +442,40 @@ class Controller:
             return EXIT_ERROR
         return EXIT_ERROR if retrieval.is_incomplete else 0
 
+    async def _describe_ending(self) -> LaunchEnding:
+        is_complete = not (self._retrieval.is_incomplete or self._pool.lacks_uploads())
+        outcome, says = summary.outcome_of(
+            self._record, self._pool.workers, was_stopped=self._was_stopped, is_complete=is_complete
+        )
+        return await asyncio.to_thread(summary.ending_of, self._launch.folder, outcome, says)
+
+    async def _show_ending(self) -> None:
+        """Take the host's last figures, and let its page show how the launch has ended."""
+        url = await self._hosting.current_url()
+        await end_tasks(*self._announcing)
+        await asyncio.to_thread(self._curves.read, self._launch.folder.delivered())
+        if url is None or (self._record.url and not self._job.merged_tokens):  # That host may have another job.
+            return
+        self._figures = await summary.read_figures(url)
+        if self._figures is not None:
+            self._job.take_last(self._figures["shown"], self._pool.workers)
+        if not self._record.url:
+            await announce_ending(url, self._description.announcement(await self._describe_ending()))
+
+    async def _store_summary(self) -> None:
+        if self._record.is_estimate:
+            return
+        content = LaunchSummary(
+            ending=await self._describe_ending(),
+            machines=[machine.shown() for machine in self._describe_machines()],
+            script_curves=self._curves.curves,
+            run=self._figures,
+        )
+        if summary.store(self._launch.folder, content) and self._figures is not None:
+            self._notify(f"`anabranch report {self._launch.folder}` writes the launch's summary as a page")
+
     async def _end_host(self) -> None:
+        await self._show_ending()
         await run_beside(self._hosting.end(stops=True), self._kill_unneeded_host(), "end the host")
 
     async def _kill_unneeded_host(self) -> None:

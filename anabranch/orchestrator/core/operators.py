@@ -27,6 +27,9 @@ def commanded(state: State, event: Received, message: Command, now: float) -> It
     keep(state.commands, message.id, COMMANDS_KEPT)
     by = f" (by {message.by})" if message.by else ""
     match message.action:
+        case "pause" | "resume" if state.stopped:
+            reason = f"{message.action}: the run is stopped; restart the synchronizer to continue it"
+            yield Note(reason, "refused", {"command": message.id})
         case "pause":
             state.paused = True
             state.paused_for = message.value if isinstance(message.value, str) else ""

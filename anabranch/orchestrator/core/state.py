@@ -539,6 +539,7 @@ class Scores:
     ranges: int | None = None  # data ranges that were done at the last milestone
     samples: list[TextSample] = field(default_factory=list)
     quantization: str = ""  # of the members whose losses are comparable with `best`
+    logged: dict[str, float] = field(default_factory=dict)  # the newest value of each metric that a member has logged
 
 
 @dataclass

@@ -2,19 +2,21 @@
 
 They are stored in Redis and in checkpoints, so they survive failovers and restores. The fields `run` and
 `member:<name>` hold a series, `new:<either>` holds rows added since, and `newest` holds the run's latest values,
-which may be hours newer than the last row.
+which may be hours newer than the last row. `newest:totals` has its time of training and its last loss.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 import msgpack
 
+from anabranch.orchestrator.core.status.findings import OVER
+from anabranch.orchestrator.reporting.recent import Rates, RecentLoss
 from anabranch.orchestrator.reporting.sync_interval import SyncInterval
+from anabranch.queue.protocol.messages import SCRIPT_LOSS
 
 Row = list[Any]  # Unix time, then values; None if unknown
 
@@ -44,15 +46,13 @@ MEMBER_EVERY_S = 2.0
 MEMBERS_A_SECOND = 50  # Larger runs sample each member less often.
 NAMES_KEPT = 1024  # the most recently seen
 WRITE_EVERY_S = 10.0  # history that a crash can lose
-# The window for rates is the longer of these two.
-RATE_WINDOW_S = 30.0
-RATE_WINDOW_STEPS = 6
-ADVANCES = 300  # changes of the progress from which the time remaining is estimated
+MAX_GAP_S = 30.0  # A longer time between two statuses is an outage.
 COUNTED = ("trained", "bytes", "worker_s")  # counted here; the other values come from the core
 _RUN_FIELD = "run"
 _MEMBER_PREFIX = "member:"
 _NEW_PREFIX = "new:"
 _NEWEST_FIELD = "newest"
+_TOTALS_FIELD = "newest:totals"
 _NEW_SHARE = 4  # The series is rewritten once more than 1/4 of its capacity is new.
 _DAMAGE = (ValueError, TypeError, KeyError, IndexError, UnicodeDecodeError, msgpack.UnpackException)
 
@@ -120,6 +120,13 @@ class Series:
 
 
 class RunHistory:
+    """A run's curves, and the figures that its status takes from them.
+
+    Attributes:
+        training_s: The time for which the run has had workers, until its end.
+        loss: The last training loss, as `RecentLoss` defines it.
+    """
+
     def __init__(self, stored: Mapping[bytes, bytes] | None = None) -> None:
         """Load the output of `pack`. A damaged series starts empty."""
         self.run = Series(RUN_ROWS, RUN_EVERY_S)
@@ -136,11 +143,17 @@ class RunHistory:
             self._restore_newest(stored[_NEWEST_FIELD.encode()])
         last = dict(zip(RUN, self.run.newest or (self.run.rows or [[None] * len(RUN)])[-1], strict=True))
         self.counted: dict[str, float] = {key: last[key] or 0.0 for key in COUNTED}
+        # Earlier releases stored no totals.
+        self.training_s: float = last["time"] - self.run.rows[0][0] if self.run.rows else 0.0
+        self.loss: float | None = last["loss"]
+        with suppress(*_DAMAGE):
+            self.training_s, self.loss = msgpack.unpackb(stored[_TOTALS_FIELD.encode()])
         self._counted_written = dict[str, float]()
         self._known: dict[int, tuple[float, float]] = {}  # incarnation: tokens trained and bytes sent, last seen
-        self._lately: deque[tuple[float, Row]] = deque()  # with monotonic timestamps
-        self._advances: deque[tuple[float, float]] = deque(maxlen=ADVANCES)  # (time, work done) at each change
-        self._all_work: float | None = None
+        self._last: tuple[float, Row] | None = None  # with the seconds since this leader's first status
+        self._was_training = False
+        self._recent_loss = RecentLoss()
+        self._rates = Rates()
         self._interval = SyncInterval()
         self._written_at: float | None = None
         self._now: float | None = None  # the caller's last monotonic time
@@ -174,17 +187,24 @@ class RunHistory:
     def take(self, shown: Mapping[str, Any], time: float, now: float | None = None) -> None:
         """Record a status at the wall-clock `time`. Durations use the monotonic `now` if it is given."""
         passed_s = self._passed_s(time, now)
+        at = self._last[0] + passed_s if self._last else 0.0
         self._count(shown, passed_s)
-        row = [time, shown["tokens"], *self._figures(shown)]
-        at = self._lately[-1][0] + passed_s if self._lately else 0.0
-        self._lately.append((at, row))
-        window_s = max(RATE_WINDOW_S, RATE_WINDOW_STEPS * (shown.get("averages", {}).get("step_s") or 0.0))
-        while at - self._lately[0][0] > window_s:
-            self._lately.popleft()
-        done, self._all_work = _work(shown)
-        self._note_advance(at, done, idle=not shown["live"] or shown.get("phase") == "paused")
+        loss = self._recent_loss.take(shown, at)
+        if loss is None and shown["logged"].get(SCRIPT_LOSS, self.loss) != self.loss:
+            loss = shown["logged"][SCRIPT_LOSS]  # A script's last entry arrives when it no longer trains.
+        if loss is not None:
+            self.loss = loss
+        # In lockstep, every step is merged at once, although the host's model has it only after the next snapshot.
+        tokens = shown["tokens"] + (shown.get("job") or {}).get("tokens_since_snapshot", 0)
+        row = [time, tokens, *self._figures(shown, loss)]
+        self._rates.take(shown, dict(zip(RUN, row, strict=True)), at)
         self._interval.take(shown)
-        self.run.offer(row)
+        if not (self.training_s or shown["tokens"]):  # The curves begin with the first worker.
+            self.run = Series(RUN_ROWS, RUN_EVERY_S)
+        # A host that waits for days would thin out the curves of its job.
+        if shown["live"] or not self.run.rows or self._last is None or row[1:-1] != self._last[1][1:-1]:
+            self.run.offer(row)
+        self._last = (at, row)
         if self.began is None:
             self.began = time
         patience_s = len(shown["members"]) / MEMBERS_A_SECOND
@@ -194,26 +214,13 @@ class RunHistory:
             series.every_s = max(series.every_s, patience_s)
             series.offer(_of_member(member, time))
 
-    def _note_advance(self, at: float, done: float | None, *, idle: bool) -> None:
-        if idle or done is None or (self._advances and done < self._advances[-1][1]):
-            self._advances.clear()
-        elif not self._advances or done > self._advances[-1][1]:
-            self._advances.append((at, done))
-
-    def _left_s(self, now: float) -> float | None:
-        if len(self._advances) < 2 or self._all_work is None:
-            return None
-        since, before = self._advances[0]
-        _, done = self._advances[-1]
-        return max(0.0, self._all_work - done) * (now - since) / (done - before)
-
     def _passed_s(self, time: float, now: float | None) -> float:
         """Return the time since the last status, or 0 for the first."""
         before = self._now
         self._now = now
-        if not self._lately:
+        if self._last is None:
             return 0.0
-        return max(0.0, time - self._lately[-1][1][0] if now is None or before is None else now - before)
+        return max(0.0, time - self._last[1][0] if now is None or before is None else now - before)
 
     def _count(self, shown: Mapping[str, Any], passed_s: float) -> None:
         """Accumulate counters that must not fall when members leave."""
@@ -226,12 +233,16 @@ class RunHistory:
                 self.counted["trained"] += max(0.0, now[0] - before[0])
                 self.counted["bytes"] += max(0.0, now[1] - before[1])
         self._known = here
-        self.counted["worker_s"] += shown["live"] * min(RATE_WINDOW_S, passed_s)
+        # That total also has lockstep's tokens, and those before a worker's first status and after its last.
+        self.counted["trained"] = max(self.counted["trained"], shown["trained"])
+        self.counted["worker_s"] += shown["live"] * min(MAX_GAP_S, passed_s)
+        if self._was_training:
+            self.training_s += min(MAX_GAP_S, passed_s)
+        self._was_training = shown["live"] > 0 and shown["phase"] not in OVER
 
-    def _figures(self, shown: Mapping[str, Any]) -> Row:
+    def _figures(self, shown: Mapping[str, Any], loss: float | None) -> Row:
         rounds = shown["rounds"]
         data = shown["data"]
-        losses = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
         if data is not None and data["epochs"]:
             planned = data["ranges"] * data["epochs"]
         else:
@@ -245,36 +256,31 @@ class RunHistory:
             data["done"] / planned if planned else shown.get("progress"),
             shown["live"],
             shown["participating"],
-            round(sum(losses) / len(losses), 4) if losses else None,
+            round(loss, 4) if loss is not None else None,
             round(shown["goodput"], 4) if shown["goodput"] is not None else None,
             round(shown["memory"], 4),
         ]
 
+    def figures(self) -> dict[str, Any]:
+        """Return the part of the run's status that the core does not know."""
+        return {"pace": self.pace(), "began": self.began, "loss": self.loss}
+
     def pace(self) -> dict[str, float | None]:
         """Return the recent throughput. Unknown values are None."""
-        if not self._lately:
+        if self._last is None:
             return {}
-        since, oldest = self._lately[0]
-        until, newest = self._lately[-1]
-        first, last = (dict(zip(RUN, row, strict=True)) for row in (oldest, newest))
-        seconds = until - since
-
-        def rate(key: str) -> float | None:
-            if seconds >= 1.0:
-                return float(max(0.0, last[key] - first[key]) / seconds)
-            return None
-
-        rounds = rate("merged_rounds")
+        last = dict(zip(RUN, self._last[1], strict=True))
+        rounds = self._rates.per_second("merged_rounds")
         return {
-            "merged_per_s": rate("tokens"),
-            "trained_per_s": rate("trained"),
+            "merged_per_s": self._rates.per_second("tokens"),
+            "trained_per_s": self._rates.per_second("trained"),
             "rounds_per_min": 60 * rounds if rounds is not None else None,
             "sync_interval_steps": self._interval.steps,
-            "bytes_per_s": rate("bytes"),
+            "bytes_per_s": self._rates.per_second("bytes"),
             "trained": last["trained"],
             "worker_hours": last["worker_s"] / 3600,
-            "elapsed_s": last["time"] - self.run.rows[0][0],
-            "left_s": self._left_s(until),
+            "elapsed_s": self.training_s,
+            "left_s": self._rates.left_s(),
         }
 
     def pack(self) -> dict[str, bytes]:
@@ -288,14 +294,17 @@ class RunHistory:
     def _pack_newest(self) -> dict[str, bytes]:
         if self.run.newest is None:
             return {}
-        return {_NEWEST_FIELD: msgpack.packb([self.began, self.run.newest])}
+        return {
+            _NEWEST_FIELD: msgpack.packb([self.began, self.run.newest]),
+            _TOTALS_FIELD: msgpack.packb([self.training_s, self.loss]),
+        }
 
     def news(self, *, last: bool = False) -> tuple[dict[str, bytes], list[str]]:
         """Return the fields to write and to delete. Changed counters are always written, so that the next leader
         never shows lower values. `last` marks this leader's final write."""
-        if not self._lately:
+        if self._last is None:
             return {}, []
-        now = self._lately[-1][0]
+        now = self._last[0]
         found = dict[str, bytes]()
         gone = list[str]()
         if self.counted != self._counted_written:
@@ -316,14 +325,6 @@ class RunHistory:
             elif new is not None:
                 found[f"{_NEW_PREFIX}{name}"] = new
         return found, gone
-
-
-def _work(shown: Mapping[str, Any]) -> tuple[float | None, float | None]:
-    """Return the work that is done, and all of it. An unchanged loop counts batches, because its end may move."""
-    job = shown.get("job") or {}
-    if shown.get("progress") is None and job.get("step"):
-        return job["step"], job.get("expected_steps")
-    return shown.get("progress"), 1.0
 
 
 def _of_member(member: Mapping[str, Any], time: float) -> Row:

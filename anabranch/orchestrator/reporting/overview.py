@@ -25,7 +25,7 @@ def current_status(
     shown = view(state, now)
     found = [*shown["findings"], *(finding.plain() for finding in beside(event_log, replicas, merging))]
     shown["findings"] = sorted(found, key=lambda finding: list(findings.KINDS).index(finding["kind"]))
-    return {**shown, "pace": history.pace(), "began": history.began}
+    return shown | history.figures()
 
 
 def beside(event_log: EventLog, replicas: Replicas, merging: Finding | None) -> list[Finding]:

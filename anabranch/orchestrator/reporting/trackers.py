@@ -190,10 +190,9 @@ def _job_of(shown: dict[str, Any]) -> int:
 
 
 def _figures(shown: dict[str, Any]) -> dict[str, float]:
-    own = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
     pace = shown["pace"]
     figures = {
-        "loss/workers": sum(own) / len(own) if own else None,
+        "loss/workers": shown["loss"],
         "speed/tokens_merged_per_s": pace.get("merged_per_s"),
         "speed/tokens_trained_per_s": pace.get("trained_per_s"),
         "speed/rounds_per_min": pace.get("rounds_per_min"),

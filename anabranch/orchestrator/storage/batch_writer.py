@@ -279,7 +279,7 @@ class BatchWriter:
         trouble = self.outages.noted if self.outages is not None else None
         if trouble is not None:
             findings.first(shown, findings.server(trouble))
-        self.shown = {**shown, "pace": self.history.pace(), "began": self.history.began}  # as it is by now
+        self.shown = shown | self.history.figures()  # as it is by now
         return self.shown
 
     def _write_history(self, transaction: Transaction, *, last: bool = False) -> None:

@@ -8,7 +8,7 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -82,10 +82,7 @@ def address(synchronizer: Synchronizer) -> str:
     if synchronizer.host is not None and synchronizer.host.launch_folder:
         return synchronizer.host.launch_folder
     if synchronizer.directory is not None:
-        folder = synchronizer.directory.absolute()
-        with suppress(OSError, ValueError):  # the folder we began in may be gone, and this one need not be in it
-            folder = folder.relative_to(Path.cwd())
-        return shlex.quote(str(folder))
+        return shlex.quote(str(synchronizer.directory.absolute()))  # A command may be pasted in any folder.
     return synchronizer.url.pasteable
 
 
@@ -149,7 +146,6 @@ def for_page(shown: dict[str, Any], price_per_hour: float | None = None) -> dict
     here = {member["name"] for member in shown["members"]}
     names = {member["name"] for member in members}
     ledger = shown["ledger"]
-    losses = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
     if len(ledger) > 1:
         total = {key: sum(row[key] for row in ledger) for key in ledger[0] if key != "name"}
     else:
@@ -161,7 +157,6 @@ def for_page(shown: dict[str, Any], price_per_hour: float | None = None) -> dict
         "members": members,
         "others_serving": [m for m in shown["members"] if m["serving"] and m["name"] not in names][:MEMBERS_SHOWN],
         "departed": [{**final, "back": final["name"] in here} for final in shown["departed"]],
-        "loss": sum(losses) / len(losses) if losses else None,
         "conditions": Counter(member["condition"] for member in shown["members"]),
         "ledger": [row for row in ledger if row["name"] in names or len(ledger) <= MEMBERS_SHOWN][:MEMBERS_SHOWN],
         "ledger_total": total,

@@ -45,6 +45,7 @@ MAX_STREAMS = 32  # held open at the same time
 MAX_ANSWERED = 4 * MAX_STREAMS  # including those that get one status and reconnect
 MAX_HERE = 5  # per address: a browser has six connections to a host and needs one for other requests
 CONTROL_S = 5.0  # a command that Redis does not take for so long fails
+OUTCOME_POLL_S = 0.05
 MAX_LINE_BYTES = 64 * 1024  # bytes of a header's line or an address: cookies of everything on localhost come along
 SHUTDOWN_S = 1.0  # for requests under way; streams are ended
 WRITE_S = 20.0  # a page that takes nothing for so long is gone
@@ -289,6 +290,8 @@ class _Frames:
 async def _stream(request: web.Request) -> web.StreamResponse:
     """Stream `status` objects, changed member `names` and new `tape` events, resuming by Last-Event-ID.
 
+    A stream that the server ends when it exits gets the last status and the `history`.
+
     Streams beyond `MAX_HERE` would exhaust a browser's connections, so they end with `again` after one status and
     the page polls. So do those beyond `MAX_STREAMS`, because detecting a dead reader takes minutes. A page
     asks for this with `poll=1` if a proxy holds streams back.
@@ -348,15 +351,17 @@ async def _stream(request: web.Request) -> web.StreamResponse:
 async def _send_result(
     response: web.StreamResponse, synchronizer: Synchronizer, frames: _Frames, identity: str
 ) -> None:
-    """Leave the final status of a finished job on the page, which keeps showing it after this process has exited."""
-    if synchronizer.core is not None:
-        job = synchronizer.core.state.job
-    else:
-        job = None
-    if job is not None and job.stage == "trained" and response.prepared:
+    """Leave the last status and curves on the page, which keeps showing them after this process has exited."""
+    if response.prepared:
         with suppress(ConnectionResetError, TimeoutError):
             async with asyncio.timeout(SHUTDOWN_S / 2):
-                await response.write(_sse("status", frames.current(), identity))
+                await response.write(
+                    _sse("status", frames.current(), identity) + _history_event(synchronizer, identity)
+                )
+
+
+def _history_event(synchronizer: Synchronizer, identity: str) -> bytes:
+    return _sse("history", answers.to_json(answers.curves(synchronizer)).encode(), identity)
 
 
 def _names(synchronizer: Synchronizer) -> dict[int, str]:
@@ -402,7 +407,9 @@ async def _install(request: web.Request) -> web.Response:
 async def _control(request: web.Request) -> web.Response:
     options = request.app[OPTIONS]
     synchronizer = request.app[SYNCHRONIZER]
-    presented = request.headers.get("Authorization", "").removeprefix("Bearer ").encode(errors="surrogateescape")
+    presented = (
+        request.headers.get("Authorization", "").removeprefix("Bearer ").strip().encode(errors="surrogateescape")
+    )
     token = (options.token or "").encode()  # The page URL-encodes it, because headers allow few characters.
     if not token or not any(hmac.compare_digest(text, token) for text in (presented, unquote_to_bytes(presented))):
         raise web.HTTPUnauthorized(text="needs the run's control token: Authorization: Bearer $(cat DIR/token)\n")
@@ -416,11 +423,26 @@ async def _control(request: web.Request) -> web.Response:
     details = await _details(request, action, synchronizer)
     try:
         async with aclosing(connect(synchronizer.url, name="anabranch-page")) as redis, asyncio.timeout(CONTROL_S):
-            await send_command(redis, synchronizer.keys, action, by="page", **details)
+            identity = await send_command(redis, synchronizer.keys, action, by="page", **details)
     except (CommandRefused, *STALL) as error:
         text = str(error) or NO_ANSWER
         raise web.HTTPServiceUnavailable(text=f"{text}; the command was not sent\n") from None
-    return _json({"ok": True, "action": action}, status=202)
+    outcome = await _outcome(synchronizer, identity)
+    if outcome is not None and outcome["kind"] in ("refused", "trouble"):
+        raise UsageError(outcome["reason"])
+    return _json({"ok": True, "action": action, "result": outcome and outcome["reason"]}, status=202)
+
+
+async def _outcome(synchronizer: Synchronizer, command: str) -> dict[str, Any] | None:
+    """Return a command's first event, or None if that takes long or another synchronizer leads."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CONTROL_S):
+            while synchronizer.term is not None:
+                for event in synchronizer.event_log.recent:
+                    if event.get("command") == command:
+                        return event
+                await asyncio.sleep(OUTCOME_POLL_S)
+    return None
 
 
 async def _details(request: web.Request, action: Action, synchronizer: Synchronizer) -> dict[str, Any]:

@@ -22,6 +22,7 @@ VISIT_BYTES = 1024 * 1024
 TEXT_LENGTH = 400
 MACHINES_ANNOUNCED = 200
 FILES_ANNOUNCED = 10
+FILES_LISTED = 30  # at the end of a launch
 CURVES_ANNOUNCED = 12
 CURVE_POINTS = 200
 OUTLINE_REVISION = 1  # Raise it when a digest is computed differently. Release 0.7 wrote none.
@@ -209,6 +210,25 @@ class ScriptFile(_HostMessageBase):
     has_arrived: bool  # on the user's machine
 
 
+class FetchedFile(_HostMessageBase):
+    """A file that a launch has put into the user's project."""
+
+    name: ShortenedText
+    size_bytes: Count
+
+
+LaunchOutcome = Literal["finished", "failed", "interrupted"]
+
+
+class LaunchEnding(_HostMessageBase):
+    """How a `launch --on` has ended. A launch's summary stores it, so its fields keep their names."""
+
+    outcome: LaunchOutcome
+    says: ShortenedText
+    files: list[FetchedFile] = Field(default=[], max_length=FILES_LISTED)
+    omitted_files: Count = 0
+
+
 class Announcement(_HostMessageBase):
     """A launcher's report to the host on its machines, files and curves, for the status page."""
 
@@ -221,6 +241,7 @@ class Announcement(_HostMessageBase):
     script_files: list[ScriptFile] = Field(default=[], max_length=FILES_ANNOUNCED)
     heading: LaunchHeading | None = None
     script_curves: ScriptCurves | None = None  # They are large, so most announcements leave them as they are.
+    ending: LaunchEnding | None = None  # Only the last one has it.
 
 
 class Answer(_HostMessageBase):

@@ -59,6 +59,7 @@ Role = Literal["worker", "evaluator"]
 SAMPLE_LIMIT = 1000  # characters of generated text
 Prompt = Annotated[str, Field(max_length=PROMPT_LIMIT)]
 MAX_LOGGED = 16  # custom metrics per member
+SCRIPT_LOSS = "loss"  # the metric that has the training loss, as the script itself has logged it
 DATASET_SIZE = "dataset_size"  # the custom metric that `merge.weighting = "dataset"` reads
 
 

@@ -95,7 +95,9 @@ def train(folder, name, number, stage, model):
     )
     data = [row for row in rows if row["number"] % 3 != stage.fold]
     cues = Cues(folder, name, stage, model)
-    Trainer(model, arguments, train_dataset=data, eval_dataset=rows[:8], callbacks=[cues]).train()
+    trainer = Trainer(model, arguments, train_dataset=data, eval_dataset=rows[:8], callbacks=[cues])
+    trainer.train()
+    return [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry]
 
 
 def main(folder, name, stages):
@@ -104,10 +106,10 @@ def main(folder, name, stages):
         model = model if stage.fold is None else Network()
         if stage.before:
             await_file(folder / stage.before)
-        train(folder, name, number, stage, model)
+        heldout = train(folder, name, number, stage, model)
         result = {"weights": digest(model.state_dict()), "numbers": model.numbers, "drawn": torch.rand(()).item()}
         with (folder / f"{name}.jsonl").open("a") as file:
-            file.write(json.dumps(result) + "\n")
+            file.write(json.dumps(result | {"heldout": heldout}) + "\n")
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ import redis
 
 from anabranch.launch.local.presence import CpuActivity
 from anabranch.queue.client.url import RunUrl
+from anabranch.report import collect
 from tests.host.scheduler.machines import LIMIT_S, SETTINGS, Machine, command, exported, from_page, jobs_in, states
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
@@ -54,6 +55,26 @@ def test_another_rate_is_the_next_job_and_the_same_script_gets_its_result(launch
             ("finished", "0.01", ["again"]),
         ]
     assert f"anabranch export {run.directory}/jobs/1 weights" in command("jobs", run.directory)
+
+
+def test_a_report_has_the_last_evaluation_and_the_list_knows_of_a_crash(launch, tmp_path):
+    def assert_reported(folder):
+        [report] = collect(str(folder))
+        assert report["shown"]["heldout"][-1][1] == pytest.approx(result["heldout"][-1])
+        assert report["shown"]["trained"] == report["shown"]["tokens"]
+        assert report["job"]["number"] == 1
+        return report["training_s"]
+
+    with up(tmp_path / "run", *SETTINGS, "--stay") as run:
+        [result] = launch(run.url, "first", {"evaluates": True, "epochs": 2}).results()
+        assert run.end() == 0
+    training_s = assert_reported(run.directory)
+    with up(tmp_path / "run", "--stay") as run:
+        assert launch(run.url, "killed", {"rate": 0.02, "signal": "SIGKILL"}).wait() == -signal.SIGKILL
+        until(lambda: "job 2: interrupted" in command("jobs", run.directory), "the list shows the crash")
+        assert "its last worker was killed" in from_page(run, "jobs")["jobs"][1]["interruption"]
+        assert run.end() == 0
+    assert assert_reported(run.directory / "jobs/1") == pytest.approx(training_s, abs=1), "no wait is counted"
 
 
 @pytest.mark.release

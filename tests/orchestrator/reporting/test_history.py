@@ -16,6 +16,7 @@ from tests.support.checkpoints import LAYOUT
 from tests.support.core.bench import Bench
 
 BEGAN = 1_700_000_000.0
+NEWEST = {"newest", "newest:totals"}
 
 
 @pytest.fixture
@@ -24,7 +25,7 @@ def shown() -> dict[str, Any]:
     bench = Bench()
     for name in ("a", "b"):
         bench.worker(name)
-    return view(bench.state, bench.now)
+    return view(bench.state, bench.now) | {"trained": 0}
 
 
 def grown(shown: dict[str, Any], seconds: int) -> dict[str, Any]:
@@ -139,6 +140,60 @@ def test_a_planned_end_is_foreseen(shown: dict[str, Any]) -> None:
     assert found.pace()["left_s"] == pytest.approx(70)
 
 
+def idle(shown, seconds):
+    return grown(shown, seconds) | {"members": [], "live": 0, "participating": 0}
+
+
+def test_the_waits_before_and_after_a_job_are_neither_its_time_nor_in_its_curves(shown):
+    found = RunHistory()
+    for second in range(5000):
+        trained_s = min(max(second - 100, 0), 60)
+        found.take((grown if 100 <= second < 160 else idle)(shown, trained_s), BEGAN + second)
+        if second == 104:
+            assert found.pace()["merged_per_s"] == pytest.approx(10)
+    assert found.run.columns(RUN)["time"] == [BEGAN + second for second in range(100, 161)]
+    assert found.pace()["elapsed_s"] == RunHistory(fields(found)).training_s == 60
+
+
+def test_the_work_of_an_outage_is_no_speed(shown):
+    found = RunHistory()
+    for second, reported_s in enumerate([100, 100, 160, 161, 162, 163]):
+        found.take(grown(shown, reported_s) | {"progress": reported_s / 200}, BEGAN + second)
+    assert (found.pace()["merged_per_s"], found.pace()["left_s"]) == pytest.approx((10, 37))
+
+
+def test_the_rates_follow_a_further_worker_within_seconds(shown):
+    found = lived(shown, 100)
+    for second in range(1, 5):
+        found.take(grown(shown, 100 + 2 * second) | {"live": 4}, BEGAN + 100 + second)
+    assert found.pace()["merged_per_s"] == pytest.approx(20)
+
+
+def test_in_lockstep_the_curves_advance_between_snapshots(shown):
+    found = RunHistory()
+    for second in range(10):
+        found.take(shown | {"tokens": 5, "job": {"tokens_since_snapshot": 7 * second}}, BEGAN + second)
+    assert found.run.columns(RUN)["tokens"] == [5 + 7 * second for second in range(10)]
+
+
+def test_the_loss_is_the_mean_of_the_recent_steps_unless_the_script_logs_one(shown):
+    found = RunHistory()
+
+    def take(now, steps, loss, **changes):
+        worker = shown["members"][0] | {"steps": steps, "loss": loss} | changes
+        spare = shown["members"][1] | {"loss": 99.0}
+        status = shown | {"members": [worker, spare], "job": {"spares": ["b"]}, "logged": worker["logged"]}
+        found.take(status, BEGAN + now)
+        return found.figures()["loss"]
+
+    assert [take(*one) for one in ((0, 1, 4.0), (1, 1, 4.0), (2, 2, 1.0), (3, 3, 1.0))] == [4, 4, 2.5, 2]
+    assert take(100, 3, 1.0) == 1, "a long step keeps its loss"
+    assert take(101, 3, None, condition="evaluating") == 1
+    assert take(102, 4, 1.0, logged={"loss": 0.5}) == 0.5
+    assert take(103, 5, 1.0, logged={"loss": 0.25}, condition="left") == 0.25
+    assert found.run.columns(RUN)["loss"][-1] == RunHistory(fields(found)).loss == 0.25
+
+
 def test_slow_steps_widen_the_window_of_rates(shown: dict[str, Any]) -> None:
     found = RunHistory()
     for second in range(400):  # The last of the 40 s steps ended 39 s ago.
@@ -192,24 +247,25 @@ def test_what_the_release_before_stored_opens_whole(shown: dict[str, Any]) -> No
     """It knew series only; and a leader of that release may have counted on since the newest figures were stored."""
     before = lived(shown, 50)
     stored = fields(before)
-    old = {name: data for name, data in stored.items() if name != b"newest"}
+    old = {name: data for name, data in stored.items() if name.decode() not in NEWEST}
     assert RunHistory(old).counted == before.counted
     assert RunHistory(old).began == BEGAN
+    assert RunHistory(old).training_s == 50
     later = fields(lived(shown, 80, RunHistory(old), since=51))
     assert RunHistory({**later, b"newest": stored[b"newest"]}).counted["trained"] == 2 * 20 * 79
 
 
 def test_only_news_are_written_and_not_all_the_time(shown: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     found = lived(shown, 1)
-    assert set(found.news()[0]) == {"run", "member:a", "member:b", "newest"}
+    assert set(found.news()[0]) == {"run", "member:a", "member:b", *NEWEST}
     lived(shown, 5, found, since=2)
-    assert set(found.news()[0]) == {"newest"}, "soon after that"
+    assert set(found.news()[0]) == NEWEST, "soon after that"
     assert found.news() == ({}, []), "nothing was counted since"
     monkeypatch.setattr(history, "NAMES_KEPT", 1)
     alone = {**shown, "members": [member for member in shown["members"] if member["name"] == "b"]}
     lived(alone, 30, found, since=6)
     news, gone = found.news()
-    assert set(news) == {"new:run", "new:member:b", "newest"}, "rows that are there are not written again"
+    assert set(news) == {"new:run", "new:member:b", *NEWEST}, "rows that are there are not written again"
     assert gone == ["member:a", "new:member:a"]
 
 

@@ -151,7 +151,7 @@ async def test_the_leader_writes_each_loss_once_at_its_place(
     filling = asyncio.create_task(fill("told", "x", lambda: shown), name="sink")
     picture = view(Bench().state, 0.0)
     shown |= {**picture, "run": "mine", "tokens": 500, "heldout": [[400, 4.0]], "pace": {}, "began": 17.25}
-    shown["leader"] = True
+    shown |= {"leader": True, "loss": None}
     await wait_until(lambda: made and made[0].points, "it is written")
     shown |= {"tokens": 700, "heldout": [[400, 4.0], [600, 3.0]]}
     await wait_until(lambda: made[0].points[-1][0] == 700, "and goes on")
@@ -172,6 +172,7 @@ def test_a_loss_is_written_though_the_run_went_on_while_it_was_measured(
     sink = Mock()
     monkeypatch.setitem(SINKS, "told", lambda *_: sink)
     shown: dict[str, Any] = {**view(Bench().state, 0.0), "run": "mine", "pace": {}, "began": 17.25, "epoch": epoch}
+    shown["loss"] = None
     filling = trackers._Filling("told", "x")
     filling.write({**shown, "tokens": 500, "heldout": [[0, 5.5]]})
     filling.write({**shown, "tokens": 900, "heldout": [[0, 5.5], [400, 4.0]]})
@@ -188,12 +189,7 @@ def test_figures_are_those_of_the_picture() -> None:
         "goodput": 0.75,
         "bytes_sent": 900,
         "pace": {"merged_per_s": 10.0, "trained_per_s": float("inf"), "rounds_per_min": None},
-        "members": [
-            {"loss": 2.0, "condition": "live"},
-            {"loss": 4.0, "condition": "live"},
-            {"loss": 99.0, "condition": "gone"},
-            {"loss": None, "condition": "live"},
-        ],
+        "loss": 3.0,
     }
     assert trackers._figures(shown) == {
         "loss/workers": 3.0,
@@ -203,7 +199,7 @@ def test_figures_are_those_of_the_picture() -> None:
         "fleet/goodput": 0.75,
         "fleet/sent_bytes": 900.0,
     }
-    shown |= {"members": [], "pace": {"merged_per_s": math.nan, "trained_per_s": 20.0, "rounds_per_min": 30.0}}
+    shown |= {"loss": None, "pace": {"merged_per_s": math.nan, "trained_per_s": 20.0, "rounds_per_min": 30.0}}
     assert trackers._figures(shown) == {
         "speed/tokens_trained_per_s": 20.0,
         "speed/rounds_per_min": 30.0,

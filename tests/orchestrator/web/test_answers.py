@@ -41,10 +41,14 @@ def test_of_a_member_all_its_lives_are_told():
     assert answers.one_member(standby, {"run": "mine"}, "box") is None
 
 
-def test_advice_names_the_run_as_it_is_typed_where_it_is_led(tmp_path, monkeypatch):
+def test_advice_names_the_run_so_that_it_works_in_any_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     url = RunUrl.parse("redis://:secret@127.0.0.1:0/0?run=mine")
-    for folder, typed in ((Path("my runs/a"), "'my runs/a'"), (Path("/srv/run"), "/srv/run"), (None, "URL")):
+    for folder, typed in (
+        (Path("my runs/a"), f"'{tmp_path}/my runs/a'"),
+        (Path("/srv/run"), "/srv/run"),
+        (None, "URL"),
+    ):
         assert answers.address(SimpleNamespace(directory=folder, url=url, host=None)) == typed
     gone = tmp_path / "gone"
     gone.mkdir()

@@ -316,7 +316,6 @@ def test_a_page_is_told_of_some_members_and_of_all_in_sum() -> None:
         "members": members[:-1],
         "others_serving": members[-1:],
         "departed": [{"name": members[-1]["name"], "back": True}, {"name": "old", "back": False}],
-        "loss": 3.0,
         "conditions": {"live": many},
         "ledger": ledger[:-1],
         "ledger_total": {"processed": 10.0 * many, "applied": 7.0 * many},
@@ -559,7 +558,7 @@ async def test_it_shuts_down_at_once_with_pages_open(
                 await next_of(response, "status")
             started = time.monotonic()
         assert time.monotonic() - started < PATIENCE_S, "pages do not hold it up until its time is over"
-        assert await response.content.read() == b"", "the pages see the end of their streams"
+        assert b"event: history" in await response.content.read(), "the pages see the end of their streams"
 
 
 # --- whom it refuses --------------------------------------------------------------------------------------
@@ -629,6 +628,9 @@ async def test_settings_and_members_can_be_changed(run_url: str, run_name: str) 
             code, said = await post(action, wrong)
             assert (code, f"{action}: a body like" in said) == (400, True)
         assert await post("set", {"key": "rounds.quorum", "value": 0}) == (400, ANY)
+        for action in ("drain", "drop", "admit"):
+            code, said = await post(action, {"key": "onyl"})
+            assert (code, said.startswith(f"{action}: no member named 'onyl'")) == (400, True)
         assert "cannot change at run time" in (await post("set", {"key": "rounds.fragments", "value": 3}))[1]
         assert (await post("set", {"key": "rounds.quorum", "value": 2}))[0] == 202
         await wait_until(lambda: shown.run.state.spec.rounds.quorum == 2, "it is set")

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import pytest_asyncio
-from playwright.async_api import Browser
+from playwright.async_api import Browser, expect
 
 from anabranch.errors import MemberRefused
 from anabranch.model import Float32
@@ -378,11 +378,11 @@ async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, ru
             await shown.page.click("[data-action=drop]")
             await shown.until("[data-action=drop]", "Really drop?")
             await shown.confirm("drop")
-            await shown.until("#control-said", "needs the run's control token")
+            await shown.until("#control-said", "the token is wrong")
             assert run.event_log("announced") == []
             await shown.page.fill("#token", "secret")
             await shown.confirm("drop")
-            await shown.until("#control-said", "drop: sent")
+            await shown.until("#control-said", "bad is dropped (by page)")
             with pytest.raises(MemberRefused, match="an operator dropped it"):
                 await bad
             await shown.page.click("#controls-close")
@@ -392,6 +392,38 @@ async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, ru
             await shown.until("#why", "an operator dropped it (by page)")
             await shown.until("#events li", "bad was expelled")
             assert all("401" in line for line in shown.complaints), "the browser's own remark"
+
+
+@pytest.mark.parametrize("size", [(1366, 657), PHONE], ids=["laptop", "phone"])
+async def test_a_control_shows_its_real_outcome_beside_its_button(browser, run_url, run_name, size) -> None:
+    async with (
+        bench(run_url, small(run_name)) as run,
+        serve_page(run.synchronizer, PageOptions(token="secret")) as at,
+        opened(browser, at, size) as shown,
+    ):
+
+        async def answers_to(action, words):
+            await shown.confirm(action)
+            await shown.until(f"fieldset:has([data-action={action}]) #control-said", words)
+            await expect(shown.page.locator("#control-said")).to_be_in_viewport()
+
+        run.add("box-1")
+        await run.reach(1)
+        await shown.page.click("#control")
+        await shown.page.fill("#token", "wrong")
+        await answers_to("pause", "the token is wrong")
+        await shown.page.fill("#token", "secret ")
+        await shown.page.fill("#whom", "box1")
+        await answers_to("drain", "no member named 'box1'; choose one of box-1")
+        await shown.page.select_option("#setting", "rounds.quorum")
+        await shown.page.fill("#value", "2")
+        await answers_to("set", "rounds.quorum = 2")
+        await shown.page.dblclick("[data-action=stop]")
+        assert await shown.read("[data-action=stop]") == "Really stop?"
+        assert not run.state.stopped
+        for setting in ("rounds.inner_steps", "rounds.quorum"):
+            await shown.page.select_option("#setting", setting)
+        await expect(shown.page.locator("#value")).to_have_value("2")
 
 
 @pytest.mark.release
@@ -410,7 +442,7 @@ async def test_a_control_asks_for_some_seconds_whenever_it_was_pressed_before(
         await shown.page.click("#control")
         await shown.page.fill("#token", "secret")
         await shown.confirm("pause")
-        await shown.until("#control-said", "pause: sent")
+        await shown.until("#control-said", "paused (by page)")
         await clock.run_for(4000)
         await shown.page.click(pause)
         await clock.run_for(4000)
@@ -611,7 +643,10 @@ async def test_the_first_view_shows_the_job_and_the_second_the_rounds(browser, r
         times = list(range(400))
         steps = [400 * (time // 40) for time in times]  # 400 tokens every 40 s
         rates = await shown.ask(f"import('./static/charts.js').then((charts) => charts.rates({times}, {steps}))")
-        assert set(rates[240:]) == {10}
+        assert set(rates[280:]) == {10}
+        steady = [10 * max(0, time - 50) for time in times]
+        rates = await shown.ask(f"import('./static/charts.js').then((charts) => charts.rates({times}, {steady}))")
+        assert set(rates) == {None, 10}, "the time before the first step does not count"
         assert not shown.complaints
 
 

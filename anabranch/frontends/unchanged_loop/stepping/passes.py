@@ -15,16 +15,12 @@ from anabranch.frontends.unchanged_loop.tracking.registry import parameters_of
 
 
 class BackwardPasses:
-    """Weighs each backward pass, by 0 for another worker's batch. Call `begin` and `end` around each.
-
-    Attributes:
-        last_loss: That of this worker's last batch.
-    """
+    """Weighs each backward pass, by 0 for another worker's batch. Call `begin` and `end` around each."""
 
     def __init__(
         self, optimizers: list[torch.optim.Optimizer], steps: ScaledSteps, examination: Examination, loss: str
     ) -> None:
-        self.last_loss: torch.Tensor | None = None
+        self._last_loss: torch.Tensor | None = None  # of this worker's last batch
         self.stand_ins = StandInGradients(one for optimizer in optimizers for one in parameters_of(optimizer))
         self.slower_optimizers = SlowerOptimizers(optimizers)
         self._stepless = SteplessPasses(parameters_of(optimizers[0]), examination.evidence)
@@ -37,6 +33,13 @@ class BackwardPasses:
         self._has_new_gradients = False
         with examination.evidence.guarding("standing in for gradients"):
             self.stand_ins.after_real_pass()  # The script has made one before it joined.
+
+    @property
+    def step_loss(self) -> torch.Tensor | None:
+        """An estimate of the step's loss. A script that accumulates has divided each batch's by their number."""
+        if self._last_loss is None or self._step_batches < 2:
+            return self._last_loss
+        return self._last_loss * self._step_batches
 
     def begin(
         self, backward: BackwardPass, batch: TrackedBatch, *, is_first: bool, begins_step: bool, is_lockstep: bool
@@ -58,9 +61,9 @@ class BackwardPasses:
         if not is_first and backward.loss is None and self._examination.passes_gradients_on:
             return 1.0  # Those gradients have the factor already.
         if is_first and backward.loss is not None:
-            self.last_loss = backward.loss.clone()  # A CUDA graph reuses the memory of its outputs.
+            self._last_loss = backward.loss.clone()  # A CUDA graph reuses the memory of its outputs.
             if self._is_summed:
-                self.last_loss /= batch.size
+                self._last_loss /= batch.size
         if is_lockstep:  # The optimizers get the sum of all slices, which needs no correction.
             batch = TrackedBatch(batch.whole, batch.whole)
         if self._steps.state is StepState.EMPTY:

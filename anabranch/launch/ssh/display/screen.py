@@ -20,7 +20,7 @@ from anabranch.queue.client.url import without_passwords
 from anabranch.queue.protocol.host import LaunchHeading, MachineState
 from anabranch.terminal.console import plain_console
 from anabranch.terminal.launch_summary import heading, machine_text, machines_table, time_line
-from anabranch.terminal.wording import SUMMARY_EVERY_S, RecentLoss, progress_line, share_done
+from anabranch.terminal.wording import SUMMARY_EVERY_S, progress_line, share_done
 
 MAX_ROWS = 12
 # Spaces before a move up have erased a nested bar.
@@ -58,7 +58,6 @@ class Screen:
         self.started_at = time.monotonic()  # The command creates its screen before it prepares the launch.
         self._console = plain_console(stderr=True, highlight=False, soft_wrap=True)
         self._live = Live(console=self._console, transient=True, redirect_stdout=False, auto_refresh=False)
-        self._loss = RecentLoss()
         self._progress_line = ""  # about the job, while it trains
         self._progress: float | None = None  # unless the job's length is unknown
         self._has_exact_length = False
@@ -92,7 +91,7 @@ class Screen:
             return
         if not self._progress_line:
             self._shown_at = -math.inf
-        self._progress_line = progress_line(status, self._loss.take(status, time.monotonic()))
+        self._progress_line = progress_line(status)
         self._progress = share_done(status)
         self._has_exact_length = status.get("progress") is not None
         self._time_line = time_line(status)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import islice
@@ -59,6 +60,7 @@ class CurveReader:
         self.curves = ScriptCurves()
         self._root = root
         self._notify = notify
+        self._lock = threading.Lock()  # The thread of a cancelled `follow` may still be reading.
         self._offsets: dict[str, int] = {}
         self._unreadable: set[str] = set()
         self._by_tag_and_folder = defaultdict[tuple[str, str], _ThinnedCurve](_ThinnedCurve)
@@ -71,6 +73,10 @@ class CurveReader:
 
     def read(self, script_files: Iterable[str]) -> None:
         """Update `curves` with what is new in the event files among these."""
+        with self._lock:
+            self._read(script_files)
+
+    def _read(self, script_files: Iterable[str]) -> None:
         names = {name for name in script_files if ".tfevents." in os.path.basename(name)}
         for name in sorted(names - self._unreadable):
             try:

@@ -6,6 +6,7 @@ Meanwhile, the launch's folder has the host's URL, with which other commands fin
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import secrets
 from collections.abc import Awaitable, Callable
@@ -21,6 +22,7 @@ from anabranch.queue.protocol.host import (
     FILES_ANNOUNCED,
     MACHINES_ANNOUNCED,
     Announcement,
+    LaunchEnding,
     LaunchHeading,
     MachineState,
     ScriptCurves,
@@ -34,7 +36,10 @@ ANNOUNCE_S = 1.0
 CURVES_EVERY = 10  # announcements, since the curves share a link with the updates
 URL_FILE = "host-url"
 
+ENDING_S = 3.0  # for the host to hear how the launch has ended
+
 _POLL_INTERVAL_S = 0.2  # for a host that is starting
+_ENDING_POLL_S = 0.02
 
 
 @dataclass
@@ -54,14 +59,14 @@ class LaunchDescription:
             return None
         return LaunchHeading(project=self.folder.root.name, host_on=self.record.host_on)
 
-    def announcement(self) -> Announcement:
+    def announcement(self, ending: LaunchEnding | None = None) -> Announcement:
         """The project's name and curves go only to a machine that runs the same script on the same data."""
         record = self.record
         states = self.machines()[:MACHINES_ANNOUNCED]
         if record.url:  # A detail may name files and packages.
             return Announcement(machines=[state.model_copy(update={"detail": ""}) for state in states])
         may_know = not record.host_on or (record.host_on in record.started and "--own-data" not in record.options)
-        are_curves_due = self._count % CURVES_EVERY == 0
+        are_curves_due = ending is not None or self._count % CURVES_EVERY == 0
         self._count += 1
         return Announcement(
             machines=states,
@@ -69,6 +74,7 @@ class LaunchDescription:
             script_files=sorted(self.script_files(), key=lambda file: file.age_s)[:FILES_ANNOUNCED],
             heading=self.heading() if may_know else LaunchHeading(host_on=record.host_on),
             script_curves=self.script_curves() if may_know and are_curves_due else None,
+            ending=ending,
         )
 
 
@@ -95,6 +101,22 @@ async def announce(
                 await _announce_to(url, token, find_url, describe)
     finally:
         _store_url(launch_folder, None)
+
+
+async def announce_ending(url: RunUrl, announcement: Announcement) -> None:
+    """Send the launch's own host the last announcement, and wait briefly until its page has that."""
+    from anabranch.queue.client.connection import connect
+    from anabranch.queue.client.retries import STALL
+    from anabranch.queue.client.visits import Announcer
+
+    keys = Keys(url.run)
+    try:
+        async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis, asyncio.timeout(ENDING_S):
+            await Announcer(redis, keys, f"{Announcement.OWNER}:{secrets.token_hex(8)}").send(announcement)
+            while not json.loads(await redis.get(keys.host_launch) or "{}").get("ending"):  # noqa: ASYNC110
+                await asyncio.sleep(_ENDING_POLL_S)
+    except (AnabranchError, *STALL) as error:
+        log.debug("the page does not know how the launch has ended: %s", error)
 
 
 def _store_url(launch_folder: LaunchFolder, url: RunUrl | None) -> None:

@@ -49,7 +49,8 @@ class Hosting:
     3. Each worker awaits `route` for each start of its script, each new connection and each new host.
     4. Meanwhile, the controller polls `failure`, and the displays poll `current_url`.
        A removal calls `drain` and `leave`.
-    5. The controller calls `end` when it begins to fetch the files, and again before it exits.
+    5. The controller calls `settle` when it begins to fetch the files. It calls `end` once the workers' files are
+       here, and again before it exits.
     6. It calls `kill` if the host outlasts the arrival of results that replace its model.
     """
 
@@ -77,6 +78,9 @@ class Hosting:
     def failure(self) -> BaseException | None:
         """Return the error for which the host cannot run, if there is one."""
         return None
+
+    async def settle(self) -> None:
+        """Let the host run on, but neither restart, move nor copy it any more."""
 
     async def end(self, *, stops: bool) -> None:
         """Stop the host, or only stop following it."""

@@ -143,11 +143,15 @@ class OwnHosting(Hosting):
             while host.machine.shell.is_connected and not deleting.done():  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def end(self, *, stops: bool) -> None:
+    async def settle(self) -> None:
         self._is_ending = True
+        if self._main_task is not None:
+            await end_tasks(self._main_task)
+
+    async def end(self, *, stops: bool) -> None:
+        await self.settle()
         if self._main_task is None:
             return
-        await end_tasks(self._main_task)
         hosts = {self._host}
         if self._relocation is not None:
             hosts.add(self._relocation.host)

@@ -60,15 +60,18 @@ class Retrieval:
         self._unreachable: set[str] = set()  # addresses
 
     async def run(
-        self, finished: Sequence[str] = (), ending_host: asyncio.Task[None] | None = None, *, outside: bool
+        self, finished: Sequence[str] = (), end_host: Callable[[], Awaitable[None]] | None = None, *, outside: bool
     ) -> None:
-        """`finished` names the workers that are known to have results, the best first."""
+        """`finished` names the workers that are known to have results, the best first.
+
+        `end_host` is called once the workers' files are here, and before the host's are fetched.
+        """
         try:
             await self._look_at_project()
             if self._record.state != "finished" and not await self._fetch_results(finished):
                 await self._fetch_unfinished()
-            if ending_host is not None:
-                await ending_host
+            if end_host is not None:
+                await end_host()
             for holding in self._launch.held("host"):
                 await self._try(holding, partial(self._copy_host, holding))
             for holding in self._launch.held("outside"):

@@ -62,6 +62,20 @@ class JobWatcher:
                 self._update(status, {worker.name for worker in current_workers()})
                 await asyncio.sleep(POLL_INTERVAL_S)
 
+    def take_last(self, status: dict[str, Any], workers: list[RemoteWorker]) -> None:
+        """Take the final shares from the status of a job that has ended since the last poll."""
+        self._take_shares(status, {worker.name for worker in workers})
+
+    def _take_shares(self, status: dict[str, Any], our_workers: set[str]) -> None:
+        live = {member["name"] for member in status.get("members", ()) if not member["gone"]}
+        merged = {row["name"]: row["applied"] for row in status.get("ledger", ())}
+        for name in our_workers:
+            if name in live or name in merged:
+                self.merged_tokens[name] = merged.get(name, 0)
+        job = status.get("job") or {}
+        has_merged_shares = job.get("steps") and not job.get("lockstep")
+        self.shares = {} if has_merged_shares else job.get("shares") or self.shares
+
     def _update(self, status: dict[str, Any], our_workers: set[str]) -> None:
         record = self._launch.record
         live = {member["name"] for member in status.get("members", ()) if not member["gone"]}
@@ -73,15 +87,10 @@ class JobWatcher:
             self.live_workers = live
         activities = {one["name"]: one.get("activity", "") for one in status.get("members", ()) if not one["gone"]}
         self.activities = {name: activities.get(name, "") for name in self.live_workers}
-        merged = {row["name"]: row["applied"] for row in status.get("ledger", ())}
-        for name in our_workers:
-            if name in live or name in merged:
-                self.merged_tokens[name] = merged.get(name, 0)
+        self._take_shares(status, our_workers)
         progress = status.get("progress") or 0.0
         job = status.get("job") or {}
         self.slow_spares = live.intersection(job.get("slow_spares", ()))
-        has_merged_shares = job.get("steps") and not job.get("lockstep")
-        self.shares = {} if has_merged_shares else job.get("shares") or self.shares
         if job.get("is_measured") and job["speedup"]:
             self.measured_speedup = job["speedup"]
         has_steps = bool(job.get("step"))  # An unchanged loop has no known length.

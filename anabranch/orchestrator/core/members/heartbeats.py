@@ -13,7 +13,7 @@ from anabranch.orchestrator.core.rounds import credit, eligibility, opening, out
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status import goodput
-from anabranch.queue.protocol.messages import Progress
+from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED, Progress
 
 CREDIBLE_FACTOR = 4.0  # between a claimed step time and the observed one: reports are coalesced, averages lag
 
@@ -84,7 +84,18 @@ def _look_for_a_lost_run(state: State, member: Member, message: Progress) -> Ite
         )
 
 
+def _keep_metrics(state: State, member: Member, message: Progress) -> None:
+    """Store the metrics that have changed, so that a job's last ones outlive its workers."""
+    kept = state.scores.logged
+    before = member.report.logged if member.report is not None else {}
+    for name, value in message.logged.items():
+        has_room = name in kept or len(kept) < MAX_LOGGED
+        if value is not None and value != before.get(name) and name != DATASET_SIZE and has_room:
+            kept[name] = value
+
+
 def _take_figures(state: State, member: Member, message: Progress) -> Iterator[Instruction]:
+    _keep_metrics(state, member, message)
     member.report = message
     if member.capacity is not None:  # Only an accepted range request makes it one of the job's workers.
         member.capacity = message.capacity or member.capacity

@@ -18,6 +18,7 @@ from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
 
 MAX_SHARES = 64  # workers whose share of an unchanged loop is listed
+MIN_TEXT_TOKENS = 4  # of an example
 
 LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
 CLOSED = ("all arrived", "grace expired", "abandoned")
@@ -48,6 +49,7 @@ def view(state: State, now: float) -> dict[str, Any]:
         "findings": [finding.plain() for finding in diagnosis.findings(state, now)],
         "timeline": state.timeline,
         "tokens": state.tokens,
+        "trained": _trained(state),
         "parameters": sum(state.sizes),
         "trains": _trains(state),
         "script": diagnosis.is_for_scripts(state),
@@ -64,7 +66,7 @@ def view(state: State, now: float) -> dict[str, Any]:
         "participating": len(diagnosis.participating(state)),
         "heldout": [list(point) for point in state.heldout],
         "samples": [dict(vars(sample)) for sample in state.scores.samples],
-        **_reported(members),
+        **_reported(state, members),
         "data": _data(state),
         "progress": _progress(state),
         "job": _job(state),
@@ -92,8 +94,20 @@ def _trains(state: State) -> str:
     return ", ".join([task.name, *named])
 
 
-def _reported(members: Sequence[Member]) -> dict[str, Any]:
-    """Summarize live members' reports: the median learning rate, and the mean of each custom metric."""
+def _trained(state: State) -> int:
+    """Return the tokens that workers have trained, whether or not the run's model has them yet."""
+    sizes = state.sizes
+    present = [member_ledger(member, sizes)["processed"] for member in state.members.values() if member.is_worker]
+    former: list[Departed | Earlier] = [*state.departed, *state.earlier.values()]
+    summed = state.summed_parameter_tokens // max(1, sum(sizes)) + (state.lockstep.tokens if state.lockstep else 0)
+    return round(sum(present) + sum(one.processed for one in former)) + summed
+
+
+def _reported(state: State, members: Sequence[Member]) -> dict[str, Any]:
+    """Summarize live members' reports: the median learning rate, and the mean of each custom metric.
+
+    A metric that no live member reports keeps its last value.
+    """
     reports = [member.report for member in members if member.live and member.report is not None]
     rates = [report.learning_rate for report in reports if report.learning_rate is not None]
     logged: dict[str, list[float]] = {}
@@ -101,8 +115,9 @@ def _reported(members: Sequence[Member]) -> dict[str, Any]:
         for name, value in report.logged.items():
             if value is not None and name != DATASET_SIZE:
                 logged.setdefault(name, []).append(value)
-    means = {name: sum(v / len(values) for v in values) for name, values in list(logged.items())[:MAX_LOGGED]}
-    return {"learning_rate": median_high(rates) if rates else None, "logged": means}
+    means = {name: sum(v / len(values) for v in values) for name, values in logged.items()}
+    metrics = dict(list((state.scores.logged | means).items())[:MAX_LOGGED])
+    return {"learning_rate": median_high(rates) if rates else None, "logged": metrics}
 
 
 def _settings(state: State) -> dict[str, Any]:
@@ -250,10 +265,13 @@ def _job(state: State) -> dict[str, Any] | None:
         "lockstep": recipe.lockstep,
         "method": recipe.method_sentence if recipe.is_of_a_script else "",
         "step": step if recipe.is_of_a_script else None,
+        "first_step": recipe.start,
         "steps": recipe.steps or None,
         "expected_steps": expected_steps(state, step) if job.stage == "training" else None,
         "time_shares": time_shares(state.plan.seconds),
         "batch": recipe.batch,
+        "tokens_since_snapshot": job.lockstep.tokens if job.lockstep is not None else 0,
+        "has_text": _has_text(state, job),
         "batches": {members[number].name: part for number, part in job.batches.items() if number in members},
         "spares": [members[number].name for number in job.spares if number in members],
         "slow_spares": [members[number].name for number in links.slow_spares(state, job)],
@@ -262,6 +280,12 @@ def _job(state: State) -> dict[str, Any] | None:
         "is_measured": progress.measured_speedup(state, job) is not None,
         "shares": _shares(state, job),
     }
+
+
+def _has_text(state: State, job: JobState) -> bool:
+    """Whether the job's tokens are those of a text. Other scripts count one for each example."""
+    examples = job.done - job.recipe.start * job.recipe.batch
+    return not job.recipe.is_unchanged_loop and 0 < MIN_TEXT_TOKENS * examples <= _trained(state)
 
 
 def _shares(state: State, job: JobState) -> dict[str, float]:

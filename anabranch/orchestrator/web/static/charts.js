@@ -174,9 +174,10 @@ export function rates(times, counter) {
   const grew = times.filter((_, at) => gains[at] > 0);
   const gaps = grew.slice(1).map((time, at) => time - grew[at]).sort((a, b) => a - b);
   const span = Math.max(WINDOW_S, BURSTS * (gaps[gaps.length >> 1] ?? 0));
+  const first = Math.max(0, gains.findIndex((gain) => gain > 0)); // The time before it was no training.
   return times.map((time, at) => {
     let [sum, from] = [0, at];
-    for (; from > 0 && time - times[from] < span; from -= 1) sum += gains[from];
+    for (; from > first && time - times[from] < span; from -= 1) sum += gains[from];
     return time > times[from] ? sum / (time - times[from]) : null;
   });
 }

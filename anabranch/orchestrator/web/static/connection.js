@@ -2,7 +2,7 @@
 
 import { $, announce, text } from "./dom.js";
 import { clock, duration } from "./format.js";
-import { isFinished, known } from "./known.js";
+import { isOver, known } from "./known.js";
 
 const STALE_MS = 3000; // the server writes at least twice per second
 const REOPEN_MS = 10000;
@@ -17,7 +17,7 @@ let polling = false; // the server then ends each stream after one snapshot, and
 let heardAt = 0; // performance.now() of the last status snapshot
 let lastHeard = null; // wall clock, for people
 
-/** Pass stream events to `status`, `events` and `names`, with the id of the synchronizer instance. */
+/** Pass stream events to `status`, `events`, `names` and `history`, with the id of the synchronizer instance. */
 export function follow(takers) {
   handlers = takers;
   setInterval(() => {
@@ -49,6 +49,7 @@ function connect() {
   });
   mine.addEventListener("tape", (event) => handlers.events(...read(event)));
   mine.addEventListener("names", (event) => handlers.names(...read(event)));
+  mine.addEventListener("history", (event) => handlers.history(...read(event)));
   let asksAgain = false; // the server ends streams that would take a browser's last connection to it
   mine.addEventListener("again", () => (asksAgain = true));
   mine.addEventListener("error", () => {
@@ -66,7 +67,7 @@ function connect() {
 /** Show whether the data is current, as text and for the style sheet. */
 function drawLink() {
   const now = performance.now();
-  const link = !known.status ? "connecting" : now - heardAt <= STALE_MS ? "live" : isFinished(known.status) ? "ended" : "lost";
+  const link = !known.status ? "connecting" : now - heardAt <= STALE_MS ? "live" : isOver(known.status) ? "ended" : "lost";
   document.documentElement.dataset.link = link;
   text($("link"), { connecting: stream?.readyState === EventSource.CLOSED || now - openedAt > STALE_MS ? "no answer yet, trying again" : "connecting",
     live: "live", ended: "the host has exited", lost: "no connection" }[link]);

@@ -1,6 +1,6 @@
 // Operator controls. They need the run's token, and each button asks for confirmation.
 
-import { $, make, text } from "./dom.js";
+import { $, attr, make, text } from "./dom.js";
 
 const SURE_MS = 5000;
 const KEPT = "anabranch token";
@@ -12,6 +12,11 @@ async function open() {
   text($("control-said"), "");
   $("controls").showModal();
   showInstall();
+  await showSettings();
+}
+
+async function showSettings() {
+  const chosen = $("setting").value;
   const answer = await fetch("api/settings").catch(() => null);
   values = answer?.ok ? await answer.json() : {};
   $("setting").replaceChildren(...Object.keys(values).map((key) => {
@@ -19,6 +24,7 @@ async function open() {
     text(option, key);
     return option;
   }));
+  if (chosen in values) $("setting").value = chosen;
   showValue();
 }
 
@@ -32,8 +38,9 @@ function showValue() {
   $("value").value = JSON.stringify(values[$("setting").value] ?? null);
 }
 
-/** The first press says what would happen, the second does it. */
-function press(button) {
+/** The first press says what would happen, the second does it. A double click is one press. */
+function press(button, clicks) {
+  if (clicks > 1) return;
   const { action, sure } = button.dataset;
   if (!sure) {
     button.dataset.sure = "asked";
@@ -43,7 +50,7 @@ function press(button) {
     return;
   }
   calm(button);
-  act(action);
+  act(button);
 }
 
 function calm(button) {
@@ -53,13 +60,31 @@ function calm(button) {
   text(button, button.dataset.label);
 }
 
-async function act(action) {
-  sessionStorage.setItem(KEPT, $("token").value);
-  const body = JSON.stringify(action === "set" ? { key: $("setting").value, value: read($("value").value) } : { key: $("whom").value });
-  const headers = { Authorization: `Bearer ${encodeURIComponent($("token").value)}` };
+/** Show an action's outcome beside its button. */
+function say(button, words, tone) {
+  const said = $("control-said");
+  button.closest("fieldset").append(said);
+  text(said, words);
+  attr(said, "data-tone", tone);
+  said.scrollIntoView({ block: "nearest" });
+}
+
+async function act(button) {
+  const { action } = button.dataset;
+  const token = $("token").value.trim();
+  sessionStorage.setItem(KEPT, token);
+  say(button, "waiting for the run's answer", null);
+  const body = JSON.stringify(action === "set" ? { key: $("setting").value, value: read($("value").value) } : { key: $("whom").value.trim() });
+  const headers = { Authorization: `Bearer ${encodeURIComponent(token)}` };
   const answer = await fetch(`api/control/${action}`, { method: "POST", headers, body }).catch(() => null);
-  text($("control-said"), !answer ? "no connection: the command was not sent"
-    : answer.ok ? `${action}: sent; the event log shows the result` : await answer.text());
+  if (!answer) say(button, "no connection: the command may not have arrived", "bad");
+  else if (answer.status === 401) say(button, token ? "the token is wrong" : "paste the run's token below", "bad");
+  else if (!answer.ok) say(button, await answer.text(), "bad");
+  else {
+    const { result } = await answer.json();
+    say(button, result ?? `${action}: sent, and not yet done. The event log will show the result`, result ? "good" : null);
+    if (action === "set") await showSettings();
+  }
 }
 
 /** A number, null or a list as JSON has them; anything else is text. */
@@ -74,4 +99,4 @@ function read(typed) {
 $("control").addEventListener("click", open);
 $("controls-close").addEventListener("click", () => $("controls").close());
 $("setting").addEventListener("change", showValue);
-for (const button of document.querySelectorAll("[data-action]")) button.addEventListener("click", () => press(button));
+for (const button of document.querySelectorAll("[data-action]")) button.addEventListener("click", (event) => press(button, event.detail));

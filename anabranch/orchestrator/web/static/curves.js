@@ -30,7 +30,7 @@ export async function followHistory() {
   try {
     const answer = await fetch("api/history");
     const history = answer.ok && await answer.json();
-    if (history && mine === newest) draw(history);
+    if (history && mine === newest) drawHistory(history);
   } catch { /* the banner already reports the lost connection */ }
   if (mine === newest) timer = setTimeout(followHistory, EVERY_MS);
 }
@@ -56,7 +56,7 @@ export function nameCharts() {
   speed.setNames(bySteps ? "Steps per minute" : worded("Tokens per second"), "after");
 }
 
-function draw({ run, heldout, steps: length, script_curves: scriptCurves }) {
+export function drawHistory({ run, heldout, steps: length, script_curves: scriptCurves }) {
   if (scriptCurves) drawScriptCurves(scriptCurves);
   if (!run?.time?.length) return;
   const after = run.time.map((time) => time - run.time[0]);

@@ -7,33 +7,37 @@ import { isFinished } from "./known.js";
 import { isUnchangedLoop } from "./units.js";
 
 const LISTED_SHARES = 8;
+const SCRIPT_LOSS = "loss"; // as in queue/protocol/messages.py
 
 export function drawJob(s) {
   if (!s.members) return;
   drawFigures(s);
-  drawTimeShares(s.job?.time_shares ?? []);
+  drawTimeShares((!s.host?.ending && s.job?.time_shares) || []);
   drawSamples(s.samples ?? []);
   const sampled = !s.script || s.samples.length > 0;
   $("samples").parentNode.classList.toggle("unused", !sampled);
   $("checkpoints-title").parentNode.classList.toggle("full", !sampled);
+  $("checkpoints-title").parentNode.classList.toggle("unused", Boolean(s.host?.ending)); // The launcher deletes the host's.
   drawCheckpoints(s);
 }
 
-function drawFigures({ data, host, job, progress, pace, phase, tokens, learning_rate: rate, logged }) {
+function drawFigures({ data, host, job, progress, pace, phase, tokens, learning_rate: rate, logged, heldout, loss: training }) {
   const done = job?.expected_steps ? job.step / job.expected_steps : progress ?? null;
   const epoch = data && Math.min(Math.floor(done === null ? data.done / data.ranges : done * data.epochs) + 1, data.epochs ?? Infinity);
   const left = phase === "stopped" || !pace.left_s ? "–" : duration(Math.ceil(pace.left_s)).replace(".0 s", " s");
-  const finished = isFinished({ job });
+  const finished = isFinished({ job }) || Boolean(host?.ending);
+  const speedup = finished ? host?.speedup : job?.speedup;
   const figures = [
     job?.expected_steps ? ["Progress", percent(done), `batch ${whole(job.step)} of about ${whole(job.expected_steps)}`]
       : isUnchangedLoop(job) ? ["Progress", whole(job.step), "batches"]
       : done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
       : ["Progress", percent(done), job?.steps ? `step ${whole(job.step)} of ${whole(job.steps)}` : `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
     ...(finished ? [] : [["Time remaining", left, done !== null ? "" : isUnchangedLoop(job) ? "only the script knows its length" : "no end is known"]]),
-    ...(job && !finished ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
+    ...(job && (speedup || !finished) ? [["Speed-up", speedup ? `${speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
     ...(host?.launch && host.fleet.length ? [] : sharesFigure(job?.shares ?? {})),
     ...(finished ? [] : [["Learning rate", rate ? rate.toExponential(2) : "–", ""]]),
-    ...Object.entries(logged ?? {}).map(([name, value]) => [name, loss(value), "mean over members"]),
+    ...(job && heldout.length && training !== null ? [["Training loss", loss(training), ""]] : []), // Otherwise it heads the curve.
+    ...Object.entries(logged ?? {}).filter(([name]) => name !== SCRIPT_LOSS).map(([name, value]) => [name, loss(value), job ? "as the script has logged it" : "mean over members"]),
   ];
   keyed($("job"), figures, (_, index) => index,
     () => make("div", {}, make("dt", { class: "isolate" }), make("dd"), make("dd", { class: "note" })), fill);

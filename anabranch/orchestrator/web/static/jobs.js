@@ -75,8 +75,9 @@ function updateJob(row, job) {
   box.checked = colors.has(job.number);
   box.disabled = !box.checked && colors.size === COLORS.length;
   box.style.accentColor = box.checked ? `var(--${colors.get(job.number)})` : "";
-  attr(row, "data-state", job.state);
-  text(state.children[0], GLYPHS[job.state] ?? "?");
+  const standing = job.interrupted ? "stopped" : job.state;
+  attr(row, "data-state", standing);
+  text(state.children[0], GLYPHS[standing] ?? "?");
   text(state.children[1], job.interrupted ? "interrupted" : job.state);
   text(began, job.began == null ? "–" : date(job.began));
   text(time, job.seconds == null ? "–" : elapsed(Math.round(job.seconds)));
@@ -86,7 +87,7 @@ function updateJob(row, job) {
   const workers = job.workers.length ? plural(job.workers.length, "worker") : "";
   text(about.children[0], [job.settings.script, job.settings.model, workers].filter(Boolean).join(" · "));
   attr(about.children[0], "title", job.workers.join(", "));
-  text(about.children[1], job.change);
+  text(about.children[1], [job.change, job.interruption].filter(Boolean).join("; "));
   text(about.children[2], job.export ?? "");
 }
 

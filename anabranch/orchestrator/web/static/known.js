@@ -14,6 +14,8 @@ export const names = new Map(); // incarnation: name
 let source = ""; // which instance of the synchronizer it came from
 
 export const isFinished = (status) => status?.job?.stage === "trained";
+/** Whether nothing is wrong if the host exits now. */
+export const isOver = (status) => isFinished(status) || status?.phase === "stopped" || Boolean(status?.host?.ending);
 export const isRoutine = (event) => ROUTINE.has(event.kind);
 
 /** Whether this is another instance of the synchronizer: incarnations go on, what is in flight does not. */

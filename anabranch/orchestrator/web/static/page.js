@@ -3,11 +3,11 @@
 import { follow } from "./connection.js";
 import "./control.js";
 import { drawClosed, drawData, drawSettings } from "./counts.js";
-import { followHistory, nameCharts, restartHistory } from "./curves.js";
+import { drawHistory, followHistory, nameCharts, restartHistory } from "./curves.js";
 import { drawHead } from "./head.js";
 import { drawJob } from "./job.js";
 import { followJobs } from "./jobs.js";
-import { enter, known, record, remember, rename } from "./known.js";
+import { enter, isOver, known, record, remember, rename } from "./known.js";
 import { drawMachines } from "./machines.js";
 import { drawSlots, forgetSlots } from "./rounds.js";
 import { drawFragments, drawLedger, drawMembers, drawServing } from "./tables.js";
@@ -35,8 +35,16 @@ function followHost({ host, members }) {
   if (members) classList.remove("between-jobs");
 }
 
+/** A host that is exiting no longer has the run's figures, so the page keeps their last values. */
+function withLastFigures(picture) {
+  const last = known.status;
+  const isExiting = !picture.members && last?.members && picture.host?.job === last.host?.job && (isOver(last) || isOver(picture));
+  return isExiting ? { ...last, host: picture.host } : picture;
+}
+
 follow({
-  status(picture, from) {
+  status(snapshot, from) {
+    const picture = withLastFigures(snapshot);
     begin(from);
     followHost(picture);
     remember(picture);
@@ -62,6 +70,7 @@ follow({
     drawEvents();
   },
   names: rename,
+  history: drawHistory,
 });
 followHistory();
 readOlder();

@@ -98,6 +98,7 @@ def test_a_picture_has_every_figure(bench: Bench) -> None:
         "findings": [],
         "timeline": bench.state.timeline,
         "tokens": 225,
+        "trained": 1300,
         "script": False,
         "parameters": 40,
         "trains": "gpt",
@@ -206,7 +207,7 @@ def test_prometheus_is_told_the_same(bench: Bench) -> None:
         "leader": {(): 1.0},
         "leader_epoch": {(): 3.0},
         "tokens_merged_total": {(): 225.0},
-        "tokens_trained_total": {(): 0.0},
+        "tokens_trained_total": {(): 1300.0},
         "refusals_total": {("late",): 4.0},
         "rounds_total": {("all arrived",): 1.0, ("grace expired",): 0.0, ("abandoned",): 0.0},
         "workers_live": {(): 2.0},
@@ -228,7 +229,10 @@ def test_prometheus_is_told_the_same(bench: Bench) -> None:
 
 def test_how_fast_a_run_goes(bench: Bench) -> None:
     shown, history = view(bench.state, bench.now), RunHistory()
-    history.take({**shown, "progress": 0.1}, 1.7e9)
+    earlier = [{**member, "processed": member["processed"] - 1, "bytes_sent": 0} for member in shown["members"]]
+    fewer = {**shown["rounds"], "all arrived": 0}
+    history.take({**shown, "progress": 0.0, "tokens": 0, "trained": 0, "members": earlier, "rounds": fewer}, 1.7e9)
+    history.take({**shown, "progress": 0.1}, 1.7e9)  # The rates begin with this increase.
     members = [{**member, "processed": member["processed"] + 600, "bytes_sent": 1000} for member in shown["members"]]
     members = [{**member, "steps": member["steps"] + 15} for member in members]
     rounds = {"all arrived": 4, "grace expired": 2, "abandoned": 9}
@@ -239,12 +243,26 @@ def test_how_fast_a_run_goes(bench: Bench) -> None:
         "trained_per_s": 180.0,
         "rounds_per_min": 30.0,
         "bytes_per_s": 260.0,
-        "trained": 1800,
+        "trained": 1300 + 1800,
         "worker_hours": 20 / 3600,
         "elapsed_s": 10.0,
         "left_s": pytest.approx(26.0),
-        "sync_interval_steps": pytest.approx(15 / 5 * bench.state.pacing.fragments),
+        "sync_interval_steps": pytest.approx(15 / 6 * bench.state.pacing.fragments),
     }
+
+
+def test_the_last_metrics_outlive_their_worker(bench: Bench) -> None:
+    for accuracy in (0.5, 0.75):
+        bench.puppets["a"].extra["logged"] = {"accuracy": accuracy}
+        bench.steps(a=1)
+    bench.state.members[bench.puppets["a"].incarnation].gone = "it has left"
+    assert view(bench.state, bench.now)["logged"] == {"accuracy": 0.75}
+
+
+@pytest.mark.parametrize("action", ["pause", "resume"])
+def test_a_stopped_run_refuses_what_would_not_change_its_phase(bench: Bench, action) -> None:
+    bench.command("stop")
+    assert [one.what for one in bench.command(action) if hasattr(one, "what")] == ["refused"]
 
 
 def test_of_a_machine_that_also_serves_everything_is_shown(bench: Bench) -> None:
