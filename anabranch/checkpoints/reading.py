@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from anabranch._version import VERSION
 from anabranch.checkpoints.location import MANIFEST, Place, above, log, number_of, open_place
@@ -40,9 +40,13 @@ _KEYS: dict[str, type] = {
 }
 
 
+Kept = Literal["all", "weights", "state"]
+_KEPT_FILES = {"all": {THETA, MOMENTUM, STATE}, "weights": {THETA, STATE}, "state": {STATE}}
+
+
 @dataclass(frozen=True)
 class Restored:
-    """The content of a checkpoint that was read and verified. `momenta` is empty if it was not asked for."""
+    """The content of a checkpoint that was read and verified. Tensors that were not asked for are empty."""
 
     location: str
     manifest: dict[str, Any]
@@ -65,11 +69,11 @@ class Restored:
         return int(self.manifest["tokens"])
 
 
-def read_checkpoint(where: str | Path, *, momenta: bool = True) -> Restored:
+def read_checkpoint(where: str | Path, *, keeps: Kept = "all") -> Restored:
     """Read one: `where` is a checkpoint, or a run directory or folder of checkpoints (its newest complete one).
 
     CheckpointError if there is none, or if the one that was named is damaged; UsageError for an unusable URL.
-    `momenta` False verifies the momentum but does not keep it.
+    What it does not keep is verified nevertheless.
     """
     try:
         upper = above(where)
@@ -77,13 +81,13 @@ def read_checkpoint(where: str | Path, *, momenta: bool = True) -> Restored:
             parent, name = upper
             place = open_place(parent)
             if name and place.size(name, MANIFEST) is not None:
-                return _read_named(place, name, momenta)
+                return _read_named(place, name, keeps)
         place = open_place(location_of(where))
-        restored = newest(place, momenta=momenta)
+        restored = newest(place, keeps=keeps)
         if restored is not None:
-            return newest_left_behind(where, place, restored.manifest["run"], restored, momenta=momenta) or restored
+            return newest_left_behind(where, place, restored.manifest["run"], restored, keeps=keeps) or restored
         check_not_moved(where, place)
-        restored = newest(open_place(where), momenta=momenta)
+        restored = newest(open_place(where), keeps=keeps)
         if restored is not None:
             return restored
     except OSError as error:
@@ -91,7 +95,7 @@ def read_checkpoint(where: str | Path, *, momenta: bool = True) -> Restored:
     raise CheckpointError(f"{where}: neither a checkpoint ({MANIFEST}) nor a run directory or folder that has one")
 
 
-def newest(place: Place, *, momenta: bool = True) -> Restored | None:
+def newest(place: Place, *, keeps: Kept = "all") -> Restored | None:
     """The newest complete checkpoint; None if there is none at all. Damaged ones are skipped with a warning.
 
     CheckpointError if all are damaged, or if the newest was written by a later release: that is no damage, and
@@ -102,7 +106,7 @@ def newest(place: Place, *, momenta: bool = True) -> Restored | None:
     names: list[str] = []
     while set(there := place.names()).difference(names):
         names = there
-        restored = _newest_of(place, names, momenta)
+        restored = _newest_of(place, names, keeps)
         if restored is not None:
             return restored
     if names:
@@ -114,13 +118,13 @@ def newest(place: Place, *, momenta: bool = True) -> Restored | None:
 
 
 def newest_left_behind(
-    directory: str | Path, current: Place, run: str, than: Restored | None, *, momenta: bool = True
+    directory: str | Path, current: Place, run: str, than: Restored | None, *, keeps: Kept = "all"
 ) -> Restored | None:
     """Return the run's newest intact checkpoint in a former location, if it is further along `than` that one."""
     least = rank("0", than.manifest) if than is not None else ()
     found = [(rank("0", manifest), place, name) for place, name, manifest in earlier(directory, current, run)]
     for progress, place, name in sorted(found, key=lambda item: item[0], reverse=True):
-        if progress > least and (restored := _newest_of(place, [name], momenta)) is not None:
+        if progress > least and (restored := _newest_of(place, [name], keeps)) is not None:
             return restored
     return None
 
@@ -147,7 +151,7 @@ def check_not_moved(directory: str | Path, empty: Place) -> None:
         )
 
 
-def _newest_of(place: Place, names: list[str], momenta: bool) -> Restored | None:
+def _newest_of(place: Place, names: list[str], keeps: Kept) -> Restored | None:
     found: list[tuple[tuple[int, ...], str, dict[str, Any]]] = []
     for name in reversed(names):
         try:
@@ -161,7 +165,7 @@ def _newest_of(place: Place, names: list[str], momenta: bool) -> Restored | None
             raise too_new(place.location(name), manifest)
     for _, name, manifest in sorted(found, key=lambda item: item[0], reverse=True):
         try:
-            return _read(place, name, manifest, momenta)
+            return _read(place, name, manifest, keeps)
         except CheckpointError as error:
             log.warning("checkpoint %s is not used: %s", place.location(name), error)
     return None
@@ -221,18 +225,18 @@ def verify(place: Place, name: str) -> None:
         _verified(place, name, file, manifest, drain)
 
 
-def _read_named(place: Place, name: str, momenta: bool) -> Restored:
+def _read_named(place: Place, name: str, keeps: Kept) -> Restored:
     location = place.location(name)
     try:
         manifest = load_manifest(place, name)
         if is_readable(manifest):
-            return _read(place, name, manifest, momenta)
+            return _read(place, name, manifest, keeps)
     except CheckpointError as error:
         raise CheckpointError(f"{location} is damaged: {error}") from None
     raise too_new(location, manifest)
 
 
-def _read(place: Place, name: str, manifest: dict[str, Any], momenta: bool) -> Restored:
+def _read(place: Place, name: str, manifest: dict[str, Any], keeps: Kept) -> Restored:
     try:
         layout = Layout.from_wire(manifest["layout"])
     except MalformedMessage as error:
@@ -245,12 +249,13 @@ def _read(place: Place, name: str, manifest: dict[str, Any], momenta: bool) -> R
         _check_size(place, name, file, manifest)
     verified = partial(_verified, place, name)
     tensors = partial(read_tensors, layout=layout)
-    thetas = verified(THETA, manifest, tensors)
-    kept = verified(MOMENTUM, manifest, tensors) if momenta else []
+    files = _KEPT_FILES[keeps]
+    thetas = verified(THETA, manifest, tensors) if THETA in files else []
+    momenta = verified(MOMENTUM, manifest, tensors) if MOMENTUM in files else []
     state = verified(STATE, manifest, lambda source: read_all(source, manifest["files"][STATE]["bytes"]))
-    for file in manifest["files"].keys() - ({THETA, MOMENTUM, STATE} if momenta else {THETA, STATE}):
+    for file in manifest["files"].keys() - files:
         verified(file, manifest, drain)
-    return Restored(place.location(name), manifest, layout, thetas, kept, state)
+    return Restored(place.location(name), manifest, layout, thetas, momenta, state)
 
 
 def _verified[T](place: Place, name: str, file: str, manifest: dict[str, Any], read: Callable[[ByteSource], T]) -> T:

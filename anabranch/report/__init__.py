@@ -70,7 +70,7 @@ def of_launch(folder: Path) -> dict[str, Any] | None:
 def _recorded(folder: Path) -> dict[str, Any]:
     events = events_in(folder) if folder.is_dir() else ()
     try:
-        checkpoint = read_checkpoint(folder, momenta=False)
+        checkpoint = read_checkpoint(folder, keeps="state")
     except CheckpointError as error:
         raise UsageError(f"{error}; `anabranch checkpoint` writes one for a live run") from None
     spec = parse_stored(checkpoint.manifest["spec"])

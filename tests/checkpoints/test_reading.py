@@ -88,10 +88,11 @@ async def test_what_a_snapshot_gives_is_what_its_checkpoint_gives(tmp_path: Path
 
 async def test_the_momentum_can_be_left_out_but_is_verified(tmp_path: Path) -> None:
     location = await save(tmp_path, 4)
-    assert read_checkpoint(location, momenta=False).momenta == []
+    assert read_checkpoint(location, keeps="weights").momenta == []
+    assert read_checkpoint(location, keeps="state").thetas == []
     flip(location, MOMENTUM, -1)
     with pytest.raises(CheckpointError, match=r"momentum\.safetensors is damaged"):
-        read_checkpoint(location, momenta=False)
+        read_checkpoint(location, keeps="weights")
 
 
 @pytest.mark.parametrize("file", FILES)

@@ -53,7 +53,7 @@ async def hosted(folder, page=None):
 
 
 def weights(where):
-    return np.concatenate(read_checkpoint(where, momenta=False).thetas)
+    return np.concatenate(read_checkpoint(where, keeps="weights").thetas)
 
 
 async def ask(redis, **request):

@@ -175,7 +175,7 @@ async def publish_best(context: Context, blobs: RedisBlobs, answer: Callable[[Be
         return await context.persist(put, "upload the best checkpoint", bounded=False)
 
     try:
-        restored = await in_daemon_thread(partial(read_checkpoint, best.location, momenta=False))
+        restored = await in_daemon_thread(partial(read_checkpoint, best.location, keeps="weights"))
         claims = [await upload(encode("fp32", theta), "fp32") for theta in restored.thetas]
         answer(BestPublished(await upload(memoryview(pack([claim.model_dump() for claim in claims])), "msgpack")))
     except (OSError, CheckpointError, PayloadError, ServerError) as error:

@@ -73,7 +73,7 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
     if options.format == "safetensors" and options.config is not None:
         raise UsageError("--config belongs to --format hf; --format safetensors writes tensors only")
     _check_empty(out)
-    restored = read_checkpoint(where, momenta=False)
+    restored = read_checkpoint(where, keeps="weights")
     log.info("exporting %s, the model after %s tokens", restored.location, f"{restored.tokens:,}")
     tensors: Tensors = dict(unflatten(restored.layout, restored.thetas))
     for tensor in restored.layout.tensors:

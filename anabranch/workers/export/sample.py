@@ -30,7 +30,7 @@ def load_checkpoint_model(
 
     Raises `CheckpointError` for a missing, damaged or unsupported checkpoint, and `SpecError` for unknown options.
     """
-    restored = read_checkpoint(where, momenta=False)
+    restored = read_checkpoint(where, keeps="weights")
     whole = parse_spec(restored.manifest["spec"])
     spec = whole.task
     if task is None and ":" not in spec.name and spec.name not in BUILT_IN:
