@@ -13,15 +13,16 @@ import re
 import shlex
 import shutil
 import signal
+import sys
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from anabranch.errors import ConnectionLost, MachineFailed
 from anabranch.launch.ssh.connection.address import LOCAL, Address, bracketed
 from anabranch.launch.ssh.connection.subprocesses import communicate, last_line, output_of, started, write
-from anabranch.launch.ssh.remote import foreign_output
+from anabranch.launch.ssh.remote import command_socket, foreign_output
 
 DISK_FULL = "its disk is full. Free some space, or choose another disk with --remote-dir"
 ANSWER_S = 60.0  # for logging in and the first script
@@ -53,6 +54,7 @@ class MachineShell:
         self.preamble = ""  # precedes each script on this connection
         self._socket = socket
         self._connection_options: list[str] = []  # of ssh
+        self._relay: list[str] = []  # the command that takes the place of ssh, within `sharing_one_session`
         self._login: Process | None = None  # the session that holds the connection open
 
     @property
@@ -70,6 +72,11 @@ class MachineShell:
         if self.is_local:
             return list(_SHELL)
         return [*ssh, *self.address.words, shlex.join(_SHELL)]
+
+    def _further_shell(self) -> list[str]:
+        if self._relay:
+            return [*self._relay, "machine", shlex.join(_SHELL)]
+        return self._shell(self._session())
 
     @asynccontextmanager
     async def connected(self, script: str) -> AsyncIterator[str]:
@@ -108,9 +115,44 @@ class MachineShell:
         return status == 0
 
     @asynccontextmanager
+    async def sharing_one_session(self, python: str) -> AsyncIterator[None]:
+        """On the user's own connection, let all commands of the block share one session, if sshd forwards sockets.
+
+        On the launcher's connection, ssh logs in again once the server's limit of sessions is reached.
+        """
+        if self.is_local or self._connection_options:
+            yield
+            return
+        source = await asyncio.to_thread(Path(command_socket.__file__).read_text, "utf-8")
+        command = shlex.join([python, "-I", "-S", "-c", source, "serve"])
+        async with self.start(f"exec {command}") as server, AsyncExitStack() as stack:
+            self._relay = await self._relay_to(server, stack)
+            try:
+                yield
+            finally:
+                self._relay = []
+
+    async def _relay_to(self, server: Process, stack: AsyncExitStack) -> list[str]:
+        """Forward the server's socket until `stack` closes. Return the command that uses it, or [] if that fails."""
+        assert server.stdout is not None
+        try:
+            await server.stdout.readuntil(command_socket.READY.encode())
+        except asyncio.IncompleteReadError:
+            return []
+        self._socket.unlink(missing_ok=True)  # The user's connection has its own control socket.
+        ends = f"{self._socket}:{os.fsdecode(await server.stdout.readline()).strip()}"
+        # With the user's configuration, ssh would also cancel the forwards that are named there.
+        ssh = ["ssh", "-F", os.devnull, "-S", await self._configured("controlpath"), "-L", ends, "-O"]
+        await output_of(*ssh, "forward", *self.address.words)
+        stack.push_async_callback(output_of, *ssh, "cancel", *self.address.words)
+        relay = [sys.executable, "-I", "-S", command_socket.__file__, "run", str(self._socket)]
+        status, _, _ = await output_of(*relay, "machine", "true")
+        return [] if status else relay
+
+    @asynccontextmanager
     async def start(self, script: str) -> AsyncIterator[Process]:
         """Run a script during the block. The rest of the process's input goes to the script's commands."""
-        async with started(*self._shell(self._session())) as process:
+        async with started(*self._further_shell()) as process:
             write(process, _framed(self.preamble + script))
             yield process
 
@@ -163,11 +205,13 @@ class MachineShell:
 
     async def host_name(self) -> str:
         """Return the name to which the user's configuration resolves the machine."""
+        return await self._configured("hostname") or self.address.host
+
+    async def _configured(self, option: str) -> str:
+        """Return the value that the user's configuration gives an option of ssh for this machine, or ""."""
         _, configuration, _ = await output_of("ssh", "-G", *self.address.words)
-        found = re.search("^hostname (.+)", configuration, re.MULTILINE)
-        if found:
-            return found[1]
-        return self.address.host
+        found = re.search(f"^{option} (.+)", configuration, re.MULTILINE)
+        return found[1] if found else ""
 
     async def fetch(self, source: str, target: Path, names: Collection[str], similar: Path | None = None) -> None:
         """Copy the named files from the folder `source` on the machine to the folder `target` here.
@@ -194,11 +238,13 @@ class MachineShell:
 
     @property
     def _rsync_remote(self) -> str:
+        if self._relay:
+            return "machine:."
         return f"{self.address.user}{bracketed(self.address.host)}:."
 
     async def _rsync(self, remote_folder: str, names: Collection[str], *words: str) -> None:
         # Versions of rsync quote a remote path differently, so the remote side starts in its folder instead.
-        ssh = shlex.join([*self._session(), *self.address.words[:-1]])
+        ssh = shlex.join(self._relay or [*self._session(), *self.address.words[:-1]])
         # Only options that work with protocol 29 are used, because the rsync of macOS speaks no other.
         options = [
             "-lptI",
@@ -222,7 +268,7 @@ class MachineShell:
         with io.FileIO(read_end) as reader, io.FileIO(write_end, "w") as writer:
             writer.write(_framed(f"cd {shlex.quote(str(target))} && {unpack}"))
             async with (
-                started(*self._shell(self._session()), stdout=writer) as packing,
+                started(*self._further_shell(), stdout=writer) as packing,
                 started(*_SHELL, stdin=reader, stdout=DEVNULL) as unpacking,
             ):
                 reader.close()

@@ -227,6 +227,7 @@ class Machine:
         except MachineFailed as error:
             self._failure = None if isinstance(error, ConnectionLost) else error
             raise
+        await self._stack.enter_async_context(self.shell.sharing_one_session(self.installation.python))
         self._installed_on = self.connection_count
 
     async def check_gpu(self) -> None:

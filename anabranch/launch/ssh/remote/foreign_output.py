@@ -24,8 +24,8 @@ def login_problem(errors: str, ssh_command: str) -> str:
     """Explain a failure of ssh that waiting cannot fix, or return ""."""
     if _SESSION_REFUSED in errors and "Permission denied" in errors:  # ssh has tried a further login in vain.
         return (
-            "its SSH server allows no further command on your shared connection. Each GPU takes one, and the "
-            "launcher up to four more. End other commands there, pass --per-machine, or raise MaxSessions of sshd"
+            "its SSH server allows no further command on your shared connection. End other commands there, or have "
+            "MaxSessions of sshd raised. With AllowStreamLocalForwarding, the launcher needs only three"
         )
     for sign, problem in _LOGIN_PROBLEMS.items():
         if sign in errors:
