@@ -174,7 +174,7 @@ class Controller:
         self._notify(time_report.describe(times, self._shares(), self._job.measured_speedup))
 
     def _shares(self) -> dict[str, float]:
-        return time_report.shares_of(self._job.shares or self._job.merged_tokens)
+        return time_report.shares_of(self._job.shares)
 
     async def _run_stages(self) -> int:
         methods = {

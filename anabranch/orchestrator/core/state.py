@@ -100,6 +100,7 @@ class JobState:
     spares: dict[int, int] = field(default_factory=dict)  # their last items per step
     stability: Stability | None = None  # `job/strides.py`; None for a task, and for a job that keeps earlier rules
     lockstep: Lockstep | None = None  # None: its workers make local steps
+    summed_items: dict[str, int] = field(default_factory=dict)  # by worker, from lockstep before those local steps
 
 
 @dataclass

@@ -18,12 +18,12 @@ class LaunchTimes:
     ended_at: float
 
 
-def shares_of(merged_tokens: Mapping[str, float]) -> dict[str, float]:
-    """Return each worker's fraction of the merged tokens."""
-    total = sum(merged_tokens.values())
+def shares_of(examples: Mapping[str, float]) -> dict[str, float]:
+    """Return each worker's fraction of the examples that all have trained."""
+    total = sum(examples.values())
     if not total:
         return {}
-    return {name: tokens / total for name, tokens in merged_tokens.items()}
+    return {name: count / total for name, count in examples.items()}
 
 
 def describe(times: LaunchTimes, shares: Mapping[str, float], measured_speedup: float | None = None) -> str:

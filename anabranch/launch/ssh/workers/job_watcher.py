@@ -27,7 +27,7 @@ class JobWatcher:
 
     def __init__(self, launch: LaunchContext, hosting: Hosting) -> None:
         self.merged_tokens: dict[str, float] = {}  # of each of this launch's workers that has joined
-        self.shares: dict[str, float] = {}  # of the examples, by worker, in lockstep or in an unchanged loop
+        self.shares: dict[str, float] = {}  # of the examples, by worker
         self.measured_speedup: float | None = None
         self.live_workers: set[str] = set()  # those that are in the run now
         self.activities: dict[str, str] = {}  # of those workers, such as "spare"
@@ -72,9 +72,7 @@ class JobWatcher:
         for name in our_workers:
             if name in live or name in merged:
                 self.merged_tokens[name] = merged.get(name, 0)
-        job = status.get("job") or {}
-        has_merged_shares = job.get("steps") and not job.get("lockstep")
-        self.shares = {} if has_merged_shares else job.get("shares") or self.shares
+        self.shares = (status.get("job") or {}).get("shares") or self.shares
 
     def _update(self, status: dict[str, Any], our_workers: set[str]) -> None:
         record = self._launch.record

@@ -23,6 +23,7 @@ def begin_local_steps(state: State, job: JobState, lockstep: Lockstep) -> Iterat
     """Go on from the snapshot's step. The workers learn of that from the job's new recipe."""
     snapshot = lockstep.deal.snapshot
     job.recipe = job.recipe.model_copy(update={"lockstep": False, "method_reason": lockstep.local_because})
+    job.summed_items = dict(lockstep.items)
     job.lockstep = None
     job.stability = Stability()
     state.plan = JobPlan()

@@ -289,19 +289,27 @@ def _has_text(state: State, job: JobState) -> bool:
 
 
 def _shares(state: State, job: JobState) -> dict[str, float]:
-    """Return the part of the examples that each worker has trained, where the merged tokens do not show that."""
+    """Return the part of a script's examples that each worker has trained.
+
+    They add up to more than 1 if the workers of an unchanged loop train further batches.
+    """
     if job.lockstep is not None:
-        items = Counter(job.lockstep.items)
-        return {name: count / max(1, items.total()) for name, count in items.most_common(MAX_SHARES)}
+        summed = Counter(job.lockstep.items)
+        return {name: count / max(1, summed.total()) for name, count in summed.most_common(MAX_SHARES)}
     done = job.done - job.recipe.start * job.recipe.batch  # A host that has moved knows only the later work.
-    if not job.recipe.is_unchanged_loop or done <= 0:
+    if not job.recipe.is_of_a_script or done <= 0:
         return {}
-    trained = Counter[str]()
+    local = Counter({name: round(one.processed) for name, one in state.earlier.items()})
     everyone: list[Member | Departed] = [*state.members.values(), *state.departed]
     for one in everyone:
         if one.role == "worker":
-            trained[one.name] += round(one.processed)
-    return {name: min(1.0, examples / done) for name, examples in trained.most_common(MAX_SHARES)}
+            local[one.name] += round(one.processed)
+    if not job.recipe.is_unchanged_loop:  # A trainer's workers count tokens.
+        scale = max(0.0, done - sum(job.summed_items.values())) / max(1, local.total())
+        local = Counter({name: round(scale * tokens) for name, tokens in local.items()})
+    local.update(job.summed_items)
+    whole = max(done, *local.values(), 1)  # The job's position lags behind its fastest worker.
+    return {name: examples / whole for name, examples in local.most_common(MAX_SHARES)}
 
 
 def _data(state: State) -> dict[str, Any] | None:

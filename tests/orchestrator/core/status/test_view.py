@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.state import DataQueue, Serving
-from anabranch.orchestrator.core.status.view import ledger_rows, view
+from anabranch.orchestrator.core.state import DataQueue, Departed, JobState, Serving
+from anabranch.orchestrator.core.status.view import _shares, ledger_rows, view
 from anabranch.orchestrator.reporting.history import RunHistory
 from anabranch.orchestrator.reporting.metrics import Metrics
+from anabranch.queue.protocol.messages import JobRecipe
 from tests.support.core.bench import TOKENS, Bench, make_spec, only
 from tests.support.core.metrics import scraped
 
@@ -249,6 +250,22 @@ def test_how_fast_a_run_goes(bench: Bench) -> None:
         "left_s": pytest.approx(26.0),
         "sync_interval_steps": pytest.approx(15 / 6 * bench.state.pacing.fragments),
     }
+
+
+@pytest.mark.parametrize(
+    ("steps", "done", "summed", "expected"),
+    [
+        (100, 400, {"a": 200}, {"a": 0.9, "b": 0.1}),  # a trainer that has begun in lockstep
+        (0, 1200, {"b": 200}, {"a": 2 / 3, "b": 1 / 3}),
+        (0, 100, {}, {"a": 1.0, "b": 0.25}),  # The loop's position is far behind.
+    ],
+)
+def test_the_shares_have_all_examples_of_each_worker(bench: Bench, steps, done, summed, expected) -> None:
+    state = bench.state
+    state.members.clear()
+    state.departed[:] = [Departed(1, "a", "worker", 800, 800, 0, 0, 0), Departed(2, "b", "worker", 200, 200, 0, 0, 0)]
+    recipe = JobRecipe(steps=steps, batch=4) if steps else JobRecipe(steps=0, batch=4, sliced=True)
+    assert _shares(state, JobState(recipe, 4000, done=done, summed_items=summed)) == pytest.approx(expected)
 
 
 def test_the_last_metrics_outlive_their_worker(bench: Bench) -> None:
