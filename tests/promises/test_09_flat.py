@@ -58,7 +58,7 @@ KEPT_BRIEFLY: dict[str, float] = {
     "reporting.history.NAMES_KEPT": 6,
     "reporting.history.RUN_ROWS": 4,
     "reporting.history.MEMBER_ROWS": 4,
-    "reporting.history.RATE_WINDOW_S": 2.0,
+    "reporting.recent.RATE_WINDOW_S": 2.0,
     "reporting.history.WRITE_EVERY_S": 0.5,
     "reporting.event_log._RECENT": 20,
 }

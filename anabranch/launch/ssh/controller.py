@@ -329,7 +329,7 @@ class Controller:
             shares=self._shares(),
             is_trained=self._job.is_trained,
             awaits_model=self._job.awaits_model,
-            host_on=self._record.host_on,
+            host_on=self._record.host_on if self._fetching_at is None else "",  # No machine waits any more.
         )
 
     # --- the end ------------------------------------------------------------------------------------------

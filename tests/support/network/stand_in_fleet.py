@@ -28,7 +28,7 @@ from types import SimpleNamespace
 from anabranch.errors import AnabranchError, ConnectionLost, MachineFailed
 from anabranch.hook import earlier_files, late_url, marks
 from anabranch.host.run_setup.run_directory import RunDirectory
-from anabranch.launch.ssh import controller, preparation, recovery, release, removal
+from anabranch.launch.ssh import controller, preparation, recovery, release, removal, summary
 from anabranch.launch.ssh.connection.address import LOCAL
 from anabranch.launch.ssh.context import opened
 from anabranch.launch.ssh.display.activity import MachineActivity
@@ -376,6 +376,8 @@ class Fleet:
         monkeypatch.setattr(host_process, "import_operate", import_operate)
         monkeypatch.setattr(job_watcher, "import_operate", import_operate)
         monkeypatch.setattr(controller, "announce", nothing)
+        monkeypatch.setattr(controller, "announce_ending", nothing)
+        monkeypatch.setattr(summary, "read_figures", nothing)
         monkeypatch.setattr(folder.overlay, "create", lambda *_: None)
         monkeypatch.setattr(folder, "end_previous", lambda _: None)
         monkeypatch.setattr(keeper, "end_previous", lambda _: None)
@@ -579,7 +581,7 @@ class Fleet:
         epoch = newest_epoch(self._host_run, "*.host")
         progress = None if self.is_unchanged_loop and epoch < EPOCHS else epoch / EPOCHS
         ledger = [{"name": name, "applied": epoch} for name in self.boxes]
-        job = {"step": epoch, "slow_spares": self.slow_spares}
+        job = {"step": epoch, "slow_spares": self.slow_spares, "shares": dict.fromkeys(self.boxes, epoch)}
         members = self._members
         return {"progress": progress, "job": job, "tokens": epoch, "live": 0, "ledger": ledger, "members": members}
 

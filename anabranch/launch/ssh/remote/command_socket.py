@@ -53,8 +53,13 @@ def _execute(connections: dict[int, socket.socket]) -> None:
     with connections[_CONTROL] as control, suppress(OSError):
         with connections[0] as stdin, connections[1] as stdout, connections[2] as stderr:
             line = _read_all(control)
-            streams = {"stdin": stdin.fileno(), "stdout": stdout.fileno(), "stderr": stderr.fileno()}
-            process = subprocess.Popen([b"sh", b"-c", line], start_new_session=True, **streams)
+            process = subprocess.Popen(
+                [b"sh", b"-c", line],
+                stdin=stdin.fileno(),
+                stdout=stdout.fileno(),
+                stderr=stderr.fileno(),
+                start_new_session=True,
+            )
         status = process.wait()
         control.sendall(bytes([LOST if status < 0 else status]))
 

@@ -65,8 +65,7 @@ class MachineStates:
                     detail = "for the initial model to reach the host"
             else:
                 stage, detail = self._idle.get(machine.name, ("checking", "its links"))
-            was_stopped = any(worker.state == WorkerState.STOPPED for worker in its_workers)
-            if stage == "unused" and machine.name == host_on and not was_stopped:
+            if stage == "unused" and machine.name == host_on:
                 stage = "waiting"
                 detail = "without a worker, because it runs the host"
             if machine.name not in self._since or self._since[machine.name][0] != stage:

@@ -18,6 +18,7 @@ from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
 
 MAX_SHARES = 64  # workers whose share of an unchanged loop is listed
+MAX_STORED = 2**63 - 1  # The curves are stored with msgpack.
 MIN_TEXT_TOKENS = 4  # of an example
 
 LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
@@ -100,7 +101,7 @@ def _trained(state: State) -> int:
     present = [member_ledger(member, sizes)["processed"] for member in state.members.values() if member.is_worker]
     former: list[Departed | Earlier] = [*state.departed, *state.earlier.values()]
     summed = state.summed_parameter_tokens // max(1, sum(sizes)) + (state.lockstep.tokens if state.lockstep else 0)
-    return round(sum(present) + sum(one.processed for one in former)) + summed
+    return min(round(sum(present) + sum(one.processed for one in former)) + summed, MAX_STORED)
 
 
 def _reported(state: State, members: Sequence[Member]) -> dict[str, Any]:
