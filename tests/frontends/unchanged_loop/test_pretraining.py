@@ -36,6 +36,7 @@ def test_a_script_that_resumes_from_a_checkpoint_of_the_running_job_returns_to_i
     write_rows(machines, "first", 0)
     machines.together("resumes", loss="", a={"meets_at": 5, "waits_at": 14}, b={"meets_at": 5, "ends_at": 13})
     machines.ends("b", 1)
+    machines.options = ["--ignore=QUIRKS"]  # A real script resumes by the same command.
     machines.start("b2", "resumes", "", resumes=True, meets_at=5)  # A script joins in its first step.
     expected = pytest.approx(final_weights(machines, "alone"), rel=0.02)  # The step of the failure lacks batches.
     assert final_weights(machines, "a") == final_weights(machines, "b2") == expected
