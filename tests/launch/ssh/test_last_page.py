@@ -88,7 +88,7 @@ async def test_a_loop_that_accumulates_ends_with_the_loss_of_a_whole_step(laptop
         assert await last_page(launch, page, 0, "good") == "the launch is finished"
         assert await page.read("#loss-name") == "Training loss"
         # The page has the mean of a few recent steps, and the script has evaluated its final weights.
-        assert 0.55 < float(await page.read("#loss")) / printed_by_script(launch)["loss"] < 4
+        assert float(await page.read("#loss")) == pytest.approx(printed_by_script(launch)["loss"], rel=0.15)
         async with recommended_report(laptop, page, browser) as report:
             assert f"Training loss {await page.read('#loss')}" in await report.rows("#figures tr")
 

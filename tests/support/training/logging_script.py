@@ -12,6 +12,7 @@ import time
 import torch
 
 STEPS = 120
+OFFSET = 100  # Beside it, the noise of one step's loss is small.
 FAILS = "fails" in sys.argv
 
 torch.manual_seed(0)
@@ -23,7 +24,7 @@ class Net(torch.nn.Linear):
     def forward(self, x, labels):
         if self.training:
             time.sleep(0.02 if os.path.exists(os.environ["PACE_FILE"]) else 0.4)
-        return {"loss": (super().forward(x) - labels).square().mean()}
+        return {"loss": (super().forward(x) - labels).square().mean() + OFFSET}
 
 
 def say(figures):
