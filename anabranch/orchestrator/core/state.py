@@ -101,6 +101,7 @@ class JobState:
     stability: Stability | None = None  # `job/strides.py`; None for a task, and for a job that keeps earlier rules
     lockstep: Lockstep | None = None  # None: its workers make local steps
     summed_items: dict[str, int] = field(default_factory=dict)  # by worker, from lockstep before those local steps
+    summed_tokens: dict[str, float] = field(default_factory=dict)  # by worker, from lockstep, which no ledger has
 
 
 @dataclass

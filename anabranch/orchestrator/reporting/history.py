@@ -14,6 +14,7 @@ from typing import Any
 import msgpack
 
 from anabranch.orchestrator.core.status.findings import OVER
+from anabranch.orchestrator.core.status.view import MAX_STORED
 from anabranch.orchestrator.reporting.recent import Rates, RecentLoss
 from anabranch.orchestrator.reporting.sync_interval import SyncInterval
 from anabranch.queue.protocol.messages import SCRIPT_LOSS
@@ -328,14 +329,15 @@ class RunHistory:
 
 
 def _of_member(member: Mapping[str, Any], time: float) -> Row:
+    """A member that has gone keeps its counters, but has neither a loss nor a step time."""
     serving = member["serving"] or {}
     return [
         time,
         member["steps"],
-        round(member["processed"]),
-        round(member["applied"]),
-        member["loss"],
-        round(member["step_s"], 5),
+        min(round(member["processed"] + member["summed"]), MAX_STORED),
+        min(round(member["applied"] + member["summed"]), MAX_STORED),
+        None if member["gone"] else member["loss"],
+        None if member["gone"] else round(member["step_s"], 5),
         serving.get("pressure"),
         member["logged"],
     ]

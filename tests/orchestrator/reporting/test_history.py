@@ -194,6 +194,15 @@ def test_the_loss_is_the_mean_of_the_recent_steps_unless_the_script_logs_one(sho
     assert found.run.columns(RUN)["loss"][-1] == RunHistory(fields(found)).loss == 0.25
 
 
+def test_a_members_curves_have_its_steps_in_lockstep_and_end_when_it_has_gone(shown):
+    found = RunHistory()
+    worker = shown["members"][0] | {"processed": 0, "applied": 0, "summed": 64, "loss": 2.0, "step_s": 0.5}
+    for second, gone in ((0, ""), (10, "it is silent")):
+        found.take(shown | {"members": [worker | {"gone": gone}]}, BEGAN + second)
+    columns = found.members["a"].columns(MEMBER)
+    assert (columns["trained"], columns["loss"], columns["step_s"]) == ([64, 64], [2, None], [0.5, None])
+
+
 def test_slow_steps_widen_the_window_of_rates(shown: dict[str, Any]) -> None:
     found = RunHistory()
     for second in range(400):  # The last of the 40 s steps ended 39 s ago.

@@ -230,6 +230,7 @@ def _commit_if_complete(state: State, job: JobState, lockstep: Lockstep, now: fl
     for report in reports:
         if (member := state.members.get(report.incarnation)) is not None:
             lockstep.items[member.name] = lockstep.items.get(member.name, 0) + report.items
+            job.summed_tokens[member.name] = job.summed_tokens.get(member.name, 0.0) + report.tokens
         exchange.upload_rates[report.incarnation] = report.upload_rate
     exchange.exchange_s = min(report.exchange_s for report in reports)  # The others also wait for the last one.
     exchange.leads_s = tuple(min((report.leads_s for report in reports if report.items), key=sum, default=()))

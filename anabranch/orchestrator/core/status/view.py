@@ -184,6 +184,7 @@ def _member(state: State, member: Member, now: float, longest_s: float) -> dict[
         "last_round": member.last_round,
         "behind": max(behind, default=0),
         **member_ledger(member, sizes),
+        "summed": state.job.summed_tokens.get(member.name, 0) if state.job is not None else 0,
         "bytes_sent": report.bytes_sent if report is not None else 0,
         "memory_bytes": report.memory_bytes if report is not None else 0,
         "logged": report.logged if report is not None else {},

@@ -3,7 +3,7 @@
 import { fromZero, share } from "./axes.js";
 import { Lines, rates } from "./charts.js";
 import { $, attr, keyed, make, text } from "./dom.js";
-import { count, duration, loss, percent, term, whole } from "./format.js";
+import { count, duration, loss, percent, plural, term, whole } from "./format.js";
 import { makeEvent } from "./event_log.js";
 import { drawUnits } from "./units.js";
 import { View } from "./views.js";
@@ -43,7 +43,7 @@ function draw({ run, job, here, departed, history }) {
   const now = here.at(-1) ?? departed[0];
   if (now) {
     text($("condition"), term(now.condition));
-    const labels = here.length ? [now.label, now.device, `${whole(now.steps)} steps`, now.network] : [];
+    const labels = here.length ? [now.label, now.device, plural(now.steps, "step"), now.network] : [];
     text($("why"), now.gone || now.complaint || labels.filter(Boolean).join(" · "));
     const fine = now.condition === "live" && !now.complaint;
     attr($("phase-line"), "data-tone", fine ? "good" : now.condition === "left" ? "quiet" : "warn");
@@ -54,7 +54,7 @@ function draw({ run, job, here, departed, history }) {
 
 function drawCurves({ time, trained, merged, loss: losses, step_s: steps, pressure, logged }) {
   const after = time.map((at) => at - time[0]);
-  charts.speed.draw([after, rates(time, trained)]);
+  charts.speed.draw([after, rates(time, trained).map((rate, at) => (steps[at] === null ? 0 : rate))]);
   charts.share.draw([after, merged.map((tokens, at) => (trained[at] ? Math.min(1, tokens / trained[at]) : null))]);
   charts.losses.draw([after, losses]);
   charts.steps.draw([after, steps]);

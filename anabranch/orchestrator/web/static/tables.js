@@ -135,7 +135,7 @@ function updateMember(row, m, heartbeat) {
   text(steps, worker ? whole(m.steps) : "–");
   text(step, worker && m.step_s > 0 ? duration(m.step_s) : "–");
   text(trained, worker ? loss(m.loss) : `${loss(m.heldout_loss)}${m.heldout_loss == null ? "" : " held-out"}`);
-  text(tokens, worker ? count(Math.round(m.processed)) : "–");
+  text(tokens, worker ? count(Math.round(m.processed + m.summed)) : "–");
   attr(tokens, "data-label", unit("Tokens"));
   drawLately(lately, m);
   attr(row, "data-wasted", Boolean(m.complaint));

@@ -36,6 +36,17 @@ def test_parts_follow_the_speeds_and_no_round_opens():
     assert fleet.state.tokens == 40 * 8
 
 
+def test_the_status_has_each_workers_tokens():
+    fleet = LockstepFleet()
+    for name, speed in {"a": 1.0, "b": 0.3}.items():
+        fleet.add(name, item_s=0.05 / speed)
+    fleet.reach(20)
+    shown = view(fleet.state, fleet.now)
+    fast, slow = (member["summed"] for member in shown["members"])
+    assert fast + slow == shown["trained"]
+    assert fast > 2 * slow > 0
+
+
 def test_the_status_counts_the_replicas_as_current_and_as_participating():
     fleet = fleet_of("a", "b", steps=400)
     fleet.until(lambda: fleet.deal.snapshot.step)

@@ -42,6 +42,7 @@ MEMBER = {
     "memory_bytes": 0,
     "logged": {},
     "leases": 0,
+    "summed": 0,
     "network": None,
     "serving": None,
 }
