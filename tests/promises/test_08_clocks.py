@@ -83,7 +83,7 @@ REMARKS = {
     ("launch/ssh/outputs/arrivals.py", "versions_of"),
     ("launch/ssh/outputs/results.py", "restore_paths"),
     ("launch/ssh/outputs/swap.py", "_record"),
-    ("launch/ssh/packaging/secret_files.py", "in_folder"),
+    ("launch/ssh/packaging/secret_files.py", "_in_group"),
     ("launch/ssh/remote/finished_files.py", "survey"),
     ("launch/ssh/remote/folder.py", "receive"),
     ("launch/ssh/remote/inventory.py", "_without_downloads"),

@@ -74,7 +74,8 @@ def test_a_report_has_the_last_evaluation_and_the_list_knows_of_a_crash(launch, 
         until(lambda: "job 2: interrupted" in command("jobs", run.directory), "the list shows the crash")
         assert "its last worker was killed" in from_page(run, "jobs")["jobs"][1]["interruption"]
         assert run.end() == 0
-    assert assert_reported(run.directory / "jobs/1") == pytest.approx(training_s, abs=1), "no wait is counted"
+    # The first host may have ended before the status in which the job is over.
+    assert assert_reported(run.directory / "jobs/1") == pytest.approx(training_s, abs=4), "no wait is counted"
 
 
 @pytest.mark.release

@@ -302,7 +302,9 @@ class Repeater:
             self._other_losses = 0
         if self._other_losses >= MAX_OTHER_LOSSES:
             self._other_data.note_difference()
-            self._other_data.note_false_value("its loss")
+            # A real loss still differs if the script weighs it, as by the batch's share of the step's tokens.
+            if not self._calls.summaries.has_real_number:
+                self._other_data.note_false_value("its loss")
 
 
 @partial(outside_graphs, recursive=False)

@@ -57,12 +57,14 @@ class Summaries:
         reached: The keys of the current batch's calls that have reached a backward pass.
         shown: The keys of those from which a value has left torch.
         compares_data: Whether the current repetition looks for other data than the last record's.
+        has_real_number: Whether it has got a real batch's number in place of its own.
     """
 
     def __init__(self, other_data: OtherData, evidence: Evidence) -> None:
         self.reached: set[int] = set()
         self.shown: set[int] = set()
         self.compares_data = False
+        self.has_real_number = False
         self._other_data = other_data
         self._evidence = evidence
         self._derivations: Any = WeakIdKeyDictionary()  # by memory
@@ -94,6 +96,7 @@ class Summaries:
             self._digests.clear()
         self.reached = set()
         self.shown = set()
+        self.has_real_number = False
         self._derivations.clear()
         self._counts.clear()
         self._batches += 1
@@ -189,6 +192,7 @@ class Summaries:
             number = self._numbers.get(derivation.key)
             if number is not None and number.shape == result.shape:
                 result.data.copy_(number)
+                self.has_real_number = True
             else:
                 self._other_data.announce("a number that none of this worker's own batches has computed yet")
 
