@@ -20,7 +20,8 @@ def loop_of(fleet_of):
 
 def test_unequal_workers_accumulate_clip_and_follow_their_schedulers(loop_of):
     fleet = loop_of(loop="epochs")
-    fleet.start_together(fast={"example_s": 0.002}, medium={"example_s": 0.004}, slow={"example_s": 0.008})
+    # On busy cores, each step takes 0.1 s anyway, which would hide a smaller difference.
+    fleet.start_together(fast={"example_s": 0.006}, medium={"example_s": 0.008}, slow={"example_s": 0.06})
     fast, _, slow = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
     assert 0.75 * fleet.result("alone").examples > fast.examples > slow.examples
 
