@@ -39,8 +39,9 @@ def members_table(members: list[dict[str, Any]], width: int) -> Table:
             cells["recent"] = share_text((member["lately"] or {}).get("merged"))
             cells["steps"] = str(member["steps"])
             cells["step"] = f"{member['step_s'] * 1000:.0f} ms"
-            cells["trained"] = quantity(member["processed"] + member.get("summed", 0))  # A stored status may lack it.
-            cells["merged"] = quantity(member["applied"])
+            summed = member.get("summed", 0)  # The status that an earlier release has stored lacks it.
+            cells["trained"] = quantity(member["processed"] + summed)
+            cells["merged"] = quantity(member["applied"] + summed)
             cells["behind"] = str(member["behind"])
         table.add_row(*(cells.get(str(column.header), "") for column in table.columns))
     return table
