@@ -329,7 +329,7 @@ class RunHistory:
 
 
 def _of_member(member: Mapping[str, Any], time: float) -> Row:
-    """A member that has gone keeps its counters, but has neither a loss nor a step time."""
+    """Return a row of a member's curves. One that has gone has neither a loss nor a step time."""
     serving = member["serving"] or {}
     return [
         time,

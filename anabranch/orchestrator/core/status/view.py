@@ -17,7 +17,7 @@ from anabranch.queue.protocol.messages import DATASET_SIZE, MAX_LOGGED
 
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
 
-MAX_SHARES = 64  # workers whose share of an unchanged loop is listed
+MAX_SHARES = 64  # workers whose share of the examples is listed
 MAX_STORED = 2**63 - 1  # The curves are stored with msgpack.
 MIN_TEXT_TOKENS = 4  # of an example
 
