@@ -29,6 +29,7 @@ from anabranch.trials.state_restore import has_other_threads
 from anabranch.workers.common.compilation import without_compilation
 from anabranch.workers.model.dataflow import Dataflow
 from anabranch.workers.model.kept_tensors import Versions, kept_tensors
+from anabranch.workers.model.tensors import reshard
 from anabranch.workers.sampling.examples import leaves
 from anabranch.workers.sampling.generators import seeded
 
@@ -208,6 +209,7 @@ class LossComparison:
             kind = FailsOnOneExample if count == 1 else MustStayWhole
             raise kind(f"trying its loss on a batch of {count} raised {error!r:.200}") from None
         finally:
+            reshard(trial.model)  # Otherwise rank 0 would do that alone later, and then gather more than the others.
             if self._own_state is not None:
                 self._own_state.restore()
         if memories:

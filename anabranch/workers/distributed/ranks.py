@@ -32,7 +32,7 @@ def group_beside(numbers: list[int]) -> dist.ProcessGroup:
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 if torchrun restarts ranks"
         ) from error
     assert isinstance(made, dist.ProcessGroup), "this rank is in the group"
-    dist.distributed_c10d._set_pg_timeout(PATIENCE, made)  # torch has no public way to change it after the rendezvous
+    made.set_timeout(PATIENCE)
     return made
 
 
