@@ -10,6 +10,7 @@ QUERY = "index,driver_version,memory.used,memory.total,utilization.gpu,uuid"
 #: A desktop stays below both limits.
 BUSY_MEMORY_SHARE = 0.25
 BUSY_UTILIZATION_PERCENT = 50
+DISPLAY_CARD_SHARE = 0.25  # A GPU with less of the largest one's memory is not worth another download of torch.
 
 
 @dataclass(frozen=True)
@@ -63,9 +64,12 @@ def assigned(installed: Sequence[Gpu], visible: str | None) -> list[str]:
     return list(takewhile(exists, dict.fromkeys(map(str.strip, (visible or "").split(",")))))
 
 
-def largest(installed: Sequence[Gpu], names: Sequence[str]) -> str:
-    """Return the first of the named GPUs with the most memory, or "". A smaller one may be an old display card."""
-    return max(names, key=lambda name: sum(gpu.total_mib for gpu in installed if gpu.has_name(name)), default="")
+def kinds(installed: Sequence[Gpu], names: Sequence[str]) -> list[list[str]]:
+    """Group the named GPUs by their memory, from the largest. Those that look like display cards are left out."""
+    memory = {name: sum(gpu.total_mib for gpu in installed if gpu.has_name(name)) for name in names}
+    sizes = sorted(set(memory.values()), reverse=True)
+    wanted = [size for size in sizes if size >= DISPLAY_CARD_SHARE * sizes[0]]
+    return [[name for name in names if memory[name] == size] for size in wanted]
 
 
 def variables_for(names: str, *, are_users: bool) -> dict[str, str]:

@@ -67,7 +67,9 @@ def test_hidden_gpus_do_not_count(visible, gpus):
 
 def test_a_display_card_does_not_choose_the_build_of_torch():
     cards = "@gpu 0, 580.1, 100, 2048, 0, GPU-aa\n@gpu 1, 580.1, 0, 32000, 0, GPU-bb\n"
-    assert probe.read(SAID.format("all", cards)).trial_gpu == "1"
+    assert probe.read(SAID.format("all", cards)).gpu_kinds == [["1"]]
+    cards += "@gpu 2, 580.1, 0, 16000, 0, GPU-cc\n@gpu 3, 580.1, 0, 32000, 0, GPU-dd\n"
+    assert probe.read(SAID.format("all", cards)).gpu_kinds == [["1", "3"], ["2"]]
 
 
 @pytest.mark.parametrize(

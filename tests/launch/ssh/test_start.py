@@ -126,12 +126,12 @@ def test_a_working_gpu_is_tried_again_only_after_the_users_packages_have_changed
     async def run(script, *_):
         if "gpu_probe" in script:
             probes.append(script)
-        return '{"build": "2.13", "problem": ""}'
+        return '{"build": "2.13", "problems": {}}'
 
     info = probe.read("@folder f\n@system L\n@connection \n@addresses \n@visible all\n@gpu 0, 580\n@free \n")
     installer = Installer(SimpleNamespace(run=run), info, Packages(), dict, print, print)
     counts = []
     for digest in ("old", "old", "new"):
-        assert asyncio.run(installer.gpu_problem(Installation("env/python", packages_digest=digest))) == ""
+        assert asyncio.run(installer.gpu_problems(Installation("env/python", packages_digest=digest))) == {}
         counts.append(len(probes))
     assert counts == [1, 1, 2]

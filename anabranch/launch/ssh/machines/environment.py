@@ -118,27 +118,27 @@ class Installer:
             installation, uv=await self._ensure_uv(), left_out=left_out, is_as_asked=not (left_out or changed)
         )
 
-    async def gpu_problem(self, installation: Installation) -> str:
-        """Say why torch cannot use the machine's free GPUs, or return "". A success is remembered."""
+    async def gpu_problems(self, installation: Installation) -> dict[str, str]:
+        """Say for each free GPU that torch cannot use why that is so. A success on all of them is remembered.
+
+        The one GPU of a machine without NVIDIA's has the name "".
+        """
         gpus = self.info.free_gpus
         if not self._has_free_gpu:
-            return ""
+            return {}
         torch = (os.path.dirname(installation.python), installation.paths[1:], installation.packages_digest)
-        name = f"gpu-works-{_digest(torch, self.info.driver, self.info.addresses, gpus)}"
+        name = f"gpus-work-{_digest(torch, self.info.driver, self.info.addresses, gpus)}"
         if name in self.info.installed:  # The probe imports torch and starts CUDA, which takes seconds.
-            return ""
-        script = f"{self._gpu_choice()}{installation.command(gpu_probe.__name__)} {self.info.backend}"
-        try:
-            result = json.loads(last_line(await self.shell.run(script)))
-        except ConnectionLost:
-            raise
-        except MachineFailed as error:  # A broken driver can crash the process.
-            result = {"build": "as installed", "problem": str(error)}
-        if result["problem"]:
-            driver = f" with driver {self.info.driver}" if self.info.driver else ""
-            return f"torch {result['build']} cannot use its GPU{driver} ({result['problem']})"
-        await self._ensure_folder(name, ":")
-        return ""
+            return {}
+        script = f"{self._gpu_choice()}{installation.command(gpu_probe.__name__)} {self.info.backend} {join(gpus)}"
+        trial: gpu_probe.Trial = json.loads(last_line(await self.shell.run(script)))
+        if not trial["problems"]:
+            await self._ensure_folder(name, ":")
+        driver = f" with driver {self.info.driver}" if self.info.driver else ""
+        return {
+            gpu: f"torch {trial['build']} cannot use {f'GPU {gpu}' if len(gpus) > 1 else 'its GPU'}{driver} ({why})"
+            for gpu, why in trial["problems"].items()
+        }
 
     @property
     def _has_free_gpu(self) -> bool:
@@ -148,11 +148,10 @@ class Installer:
         return self.info.has_gpu
 
     def _gpu_choice(self) -> str:
-        """Return shell commands after which a probe sees the GPU as a worker will."""
+        """Return shell commands after which a probe sees the GPUs as the workers will."""
         variables = {name: value for name, value in self.variables().items() if name.startswith(_ROCM_PREFIXES)}
         if self.info.free_gpus:
-            gpu = self.info.trial_gpu if self.info.trial_gpu in self.info.free_gpus else self.info.free_gpus[0]
-            variables = variables_for(gpu, are_users=self.info.are_gpus_named)
+            variables = variables_for(",".join(self.info.free_gpus), are_users=self.info.are_gpus_named)
         return "".join(f"export {name}={quote(value)}\n" for name, value in variables.items())
 
     async def _describe(self, python: str, typed: str) -> PythonEnvironment:
@@ -282,6 +281,7 @@ class Installer:
         request["tolerates_failures"] = packages.follows_local or self.has_setup
         hardware = self.info.system, self.info.driver, self.info.gpu_models
         name = f"environment-{_digest(request, packages.version, hardware)}"
+        request["gpu_kinds"] = self.info.gpu_kinds  # The environment stays valid when other GPUs are free.
         create = '"$uv" venv --quiet --no-project --clear env --python'
         before = f"{self._gpu_choice()}{create} {quote(packages.version)} || {create} {quote(USABLE_PYTHONS)}"
         if self.info.driver:  # Triton compiles against the headers, which a system's Python often lacks.

@@ -57,8 +57,8 @@ class Machine:
         self.waits_for_return = True  # after a lost connection
         self.needs_room = True  # at its first connection. Files can be fetched from a full disk.
         self.activity = MachineActivity(launch.hide_secrets)
-        #: Why torch cannot use its GPU. This is "" if it can, and None until `check_gpu` has found out.
-        self.gpu_problem: str | None = None
+        #: Why torch cannot use some of its GPUs, by their names. This is None until `check_gpu` has found out.
+        self.gpu_problems: dict[str, str] | None = None
         self.folders_lock = asyncio.Lock()  # Its workers get their files one by one, so that they can share them.
         self._absent_s = 0.0
         self._stack = AsyncExitStack()
@@ -90,6 +90,14 @@ class Machine:
     def is_gone(self) -> bool:
         return self._absent_s > GONE_S
 
+    @property
+    def gpu_problem(self) -> str | None:
+        """Why torch can use none of its GPUs. This is "" if it can use one, and None before `check_gpu`."""
+        if self.gpu_problems is None:
+            return None
+        has_usable_gpu = any(gpu not in self.gpu_problems for gpu in self.info.free_gpus)
+        return "" if has_usable_gpu else next(iter(self.gpu_problems.values()), "")
+
     def has_connection(self, number: int) -> bool:
         """Whether the connection with this `connection_count` still holds."""
         return self.shell.is_local or (self.shell.is_connected and self.connection_count == number)
@@ -97,7 +105,7 @@ class Machine:
     def reset_failure(self) -> None:
         """Give a machine that has dropped out a new try."""
         self._failure = None
-        self.gpu_problem = None
+        self.gpu_problems = None
 
     async def ensure_ready(self, *, installs: bool = True) -> None:
         """Connect and install, unless that is done. A machine that has answered before gets time to come back."""
@@ -231,11 +239,11 @@ class Machine:
         self._installed_on = self.connection_count
 
     async def check_gpu(self) -> None:
-        """Set `gpu_problem`, once. The machine must be ready."""
+        """Set `gpu_problems`, once. The machine must be ready."""
         async with self.folders_lock:
-            if self.gpu_problem is None:
+            if self.gpu_problems is None:
                 with self.activity.doing("checking", "whether torch can use its GPU"):
-                    self.gpu_problem = await self._installer().gpu_problem(self.installation)
+                    self.gpu_problems = await self._installer().gpu_problems(self.installation)
 
     async def refresh_busy_gpus(self) -> None:
         """Update the `info`. GPUs that the user has named are used even if they are busy."""

@@ -47,7 +47,7 @@ class MachineInfo:
     gpus: list[str]  # of NVIDIA that are assigned to the user, as CUDA_VISIBLE_DEVICES names them
     busy_gpus: dict[str, str]  # those of them that somebody is using, each with its load
     are_gpus_named: bool  # by the user's or the login's CUDA_VISIBLE_DEVICES
-    trial_gpu: str  # the free one on which a build of torch must run, or ""
+    gpu_kinds: list[list[str]]  # A build of torch should run on one free GPU of each.
     driver: str
     backend: Backend | None  # by which torch would use its GPUs
     gpu_models: list[str]  # Machines that share a home folder may need different builds of torch.
@@ -108,7 +108,7 @@ def read(output: str, chosen_gpus: str | None = None, *, needs_room: bool = True
         gpus=assigned,
         busy_gpus=busy,
         are_gpus_named=(values["visible"] if chosen_gpus is None else chosen_gpus) != "all",
-        trial_gpu=gpus.largest(installed_gpus, free),
+        gpu_kinds=gpus.kinds(installed_gpus, free),
         driver=installed_gpus[0].driver if installed_gpus else "",
         backend=backend,
         gpu_models=sorted({value.strip() for key, value in pairs if key == "model"}),

@@ -21,7 +21,6 @@ from typing import Any
 
 from anabranch.launch.ssh.remote import foreign_output, gpu_probe, pip_settings, torch_builds
 
-PROBE_S = 300.0  # to import torch from a slow disk and start the GPU
 #: Packages such as flash-attn import these in `setup.py`, without declaring them.
 BUILD_TOOLS = ("setuptools", "wheel", "packaging", "psutil", "ninja")
 _NAME = re.compile(r"([A-Za-z0-9][\w.-]*)\s*(?:$|[\[<>=!~;@( ])")
@@ -199,35 +198,34 @@ class EnvironmentBuilder:
         return builds
 
     def _choose_build(self, torch: list[str]) -> bool:
-        """Take the first build that runs on the GPU, or else the first that exists. Return whether any exists."""
-        failed: list[str] = []
+        """Take the first build that runs on all kinds of GPU, or else the best one. Return whether any exists."""
+        failed: dict[str, list[bool]] = {}
         for build in self._builds():
             self._uv.torch_options = torch_builds.uv_options(build)
             if not self._uv.has_wheels(torch):
                 continue
-            if not self._request["gpu_backend"] or self._runs_on_the_gpu(torch):
+            if not self._request["gpu_backend"] or all(kinds := self._usable_kinds(torch)):
                 return True
-            sys.stderr.write(f"the build {build!r} of torch cannot use the GPU\n")
-            failed.append(build)
-        self._uv.torch_options = torch_builds.uv_options(failed[0]) if failed else []
+            sys.stderr.write(f"the build {build!r} of torch cannot use every GPU\n")
+            failed[build] = kinds
+        self._uv.torch_options = torch_builds.uv_options(max(failed, key=failed.__getitem__)) if failed else []
         return bool(failed)
 
-    def _runs_on_the_gpu(self, torch: list[str]) -> bool:
-        """Try a build in a folder of its own, because the libraries of two CUDA releases overwrite each other.
+    def _usable_kinds(self, torch: list[str]) -> list[bool]:
+        """Say for each kind of GPU, from the largest, whether a build runs on one of them.
 
-        uv keeps the download for the real installation.
+        The build is tried in a folder of its own, because the libraries of two CUDA releases overwrite each other. uv
+        keeps the download for the real installation.
         """
+        kinds = self._request["gpu_kinds"] or [[""]]
         with tempfile.TemporaryDirectory() as folder:
             if not self._install(torch, target=folder):
-                return False
+                return [False] * len(kinds)
             variables = os.environ | {"PYTHONPATH": folder}
             source = Path(gpu_probe.__file__).read_text(encoding="utf-8")
-            command = [sys.executable, "-c", source, self._request["gpu_backend"]]
-            try:
-                output = subprocess.check_output(command, env=variables, stderr=subprocess.DEVNULL, timeout=PROBE_S)
-                return not json.loads(output.splitlines()[-1])["problem"]
-            except subprocess.SubprocessError, ValueError:  # A build for another GPU can crash or hang.
-                return False
+            command = [sys.executable, "-c", source, self._request["gpu_backend"], *itertools.chain(*kinds)]
+            problems = json.loads(subprocess.check_output(command, env=variables).splitlines()[-1])["problems"]
+        return [any(gpu not in problems for gpu in kind) for kind in kinds]
 
     def _with_torch(self, wanted: list[str], asked: list[str], available: list[str]) -> list[str]:
         replaced = dict(zip(asked, available, strict=True))

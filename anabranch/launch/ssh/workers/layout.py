@@ -69,15 +69,16 @@ def needs_all_gpus(group: Sequence[RemoteWorker], merged_tokens: Mapping[str, fl
     )
 
 
-def together(record: LaunchRecord, machine: Machine) -> list[WorkerSlot]:
+def together(group: Sequence[RemoteWorker]) -> list[WorkerSlot]:
     """Return the one slot that replaces those of a machine's workers."""
-    free = [gpu for gpu in record.workers[machine.name].values() if gpu is not None]
+    machine = group[0].machine
+    free = [worker.slot.gpus for worker in group if worker.slot.gpus is not None]
     return [WorkerSlot(machine.name, gpus.divide(machine.name, machine.info.gpus, free, per_gpu=False)[machine.name])]
 
 
-def retry_message(record: LaunchRecord, group: Sequence[RemoteWorker]) -> str:
+def retry_message(group: Sequence[RemoteWorker]) -> str:
     """Explain why the workers of a machine are replaced by one."""
-    count = len(record.workers[group[0].machine.name])
+    count = len(group)
     if any(worker.state == WorkerState.NEEDS_ALL_GPUS for worker in group):
         return f"the script needs all {count} GPUs, so it starts again as one worker. --per-machine does so at once"
     return f"the script has failed with one GPU, so it starts again as one worker with all {count}"

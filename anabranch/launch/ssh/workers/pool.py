@@ -291,10 +291,11 @@ class WorkerPool:
         machine = worker.machine
         group = self.workers_of(machine)
         may_retry = worker.slot.is_tentative and not (self.is_stop_requested or self._record.missing_inputs)
-        if may_retry and layout.needs_all_gpus(group, self._job.merged_tokens):
-            machine.notify(layout.retry_message(self._record, group))
+        used = [other for other in group if other.state != WorkerState.UNUSED]
+        if may_retry and len(used) > 1 and layout.needs_all_gpus(used, self._job.merged_tokens):
+            machine.notify(layout.retry_message(used))
             self._forget(group)
-            self._fill_slots(machine, layout.together(self._record, machine), may_be_running=False)
+            self._fill_slots(machine, layout.together(used), may_be_running=False)
             return
         self._output.ended(worker)
         if all(other.state == WorkerState.UNUSED for other in group):  # The command of --at-end must spare it.
@@ -318,9 +319,12 @@ class WorkerPool:
             machine.notify("it has no GPU, or nvidia-smi fails there, so it trains on its CPU")
         return ""
 
-    async def _should_train(self, machine: Machine) -> bool:
-        """A machine whose GPU torch cannot use trains only if no other GPU works, so it waits for their checks."""
+    async def _should_train(self, machine: Machine, slot: WorkerSlot) -> bool:
+        """A machine whose GPUs torch cannot use trains only if no other GPU works, so it waits for their checks."""
         await machine.check_gpu()
+        if not machine.gpu_problem and slot.gpus and (problem := (machine.gpu_problems or {}).get(slot.gpus)):
+            machine.notify(f"{problem}, so that GPU gets no worker")
+            return False
         if not machine.gpu_problem:
             return True
         give_up_at = time.monotonic() + GPU_CHECKS_S
