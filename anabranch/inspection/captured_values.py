@@ -127,6 +127,11 @@ class CapturedValues:
                 self.is_complete = False
         self.is_complete &= not self._waiting
 
+    @property
+    def has_project_code(self) -> bool:
+        """Whether any function of the user's project was reached."""
+        return bool(self._names)
+
     def including(self, other: CapturedValues) -> CapturedValues:
         """Add the state that `other` has found."""
         self.mutable += other.mutable

@@ -1,78 +1,142 @@
 """Finds a number that a script advances in each call of its loss, and on which that loss depends.
 
 A VAE may raise the weight of a penalty by `self.calls += 1`. Each of three workers makes a third of the calls, so the
-weight would reach a third of its value. A counter for a log does no harm, so the trial moves each one far ahead and
-computes the loss again.
+weight would reach a third of its value. The same holds for a global variable, and for the count by which a collator
+follows a curriculum. A counter for a log does no harm, so the trial moves each one far ahead and computes again.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from types import CellType
 from typing import Any, NamedTuple
 
 import torch
 
-from anabranch.inspection.captured_values import CapturedValues, is_own_class
+from anabranch.inspection.captured_values import CapturedValues
 from anabranch.trials.fixed_noise import training_without_dropout
-from anabranch.trials.independence import TOLERANCE, Examples, LossTrial
+from anabranch.trials.independence import TOLERANCE
 from anabranch.trials.probe import HasOutput, can_probe, without_trace
 from anabranch.workers.common.compilation import without_compilation
+from anabranch.workers.sampling.examples import leaves
 
 log = logging.getLogger("anabranch.worker")
 
-CALLS_AHEAD = 10**6  # Any warm-up has ended after so many calls.
+CALLS_AHEAD = 1_000_003  # Any warm-up has ended by then, and as a prime it is due for no periodic action.
+MAX_LIST_ITEMS = 4  # A short list may stand in for a variable, as in `calls = [0]`.
+MAX_TABLE_ITEMS = 4096  # A larger dictionary is data.
 
 
-class _Counter(NamedTuple):
-    holder: object
+class _Number(NamedTuple):
+    """A number in a script's state, with a function that replaces it."""
+
     name: str
-    far_value: Any
+    value: float
+    assign: Callable[[float], object]
 
 
-def counter_in(trial: LossTrial, items: Sequence[Any]) -> str:
-    """Name such an attribute of the script's own modules or trainer, or return "". The `items` form a batch."""
-    holders = [one for one in (*trial.model.modules(), trial.holds.get("the trainer")) if is_own_class(type(one))]
-    if trial.obstacle or not any(map(_numbers_of, holders)):
+#: By the identity of the object that holds each number, and its key there.
+Numbers = dict[tuple[int, object], _Number]
+
+
+def numbers_in(captured: CapturedValues, *, with_tensors: bool = True) -> Numbers:
+    """Read the numbers in the script's variables, attributes and small containers. Tensors wait for their device."""
+    found = {}
+    for holder in captured.mutable:
+        for key, value, assign in _entries(holder):
+            if type(value) in (int, float):
+                found[id(holder), key] = _Number(key if isinstance(key, str) else "", value, assign)
+            elif with_tensors and type(value) is torch.Tensor and value.numel() == 1 and not value.is_meta:
+                number = value.item()
+                found[id(holder), key] = _Number(str(key), number, partial(_assign_tensor, assign, value))
+    return found
+
+
+def _entries(holder: object) -> Iterator[tuple[object, Any, Callable[[Any], object]]]:
+    """Yield each entry of a scope or container as its key, its value and a function that replaces it."""
+    if isinstance(holder, dict) and len(holder) <= MAX_TABLE_ITEMS:
+        yield from ((key, value, partial(holder.__setitem__, key)) for key, value in list(dict.items(holder)))
+    elif isinstance(holder, list) and len(holder) <= MAX_LIST_ITEMS:
+        yield from ((index, value, partial(holder.__setitem__, index)) for index, value in enumerate(holder))
+    elif isinstance(holder, type):
+        yield from ((name, value, partial(setattr, holder, name)) for name, value in vars(holder).items())
+    elif isinstance(holder, CellType):
+        with suppress(ValueError):  # The variable has no value yet.
+            yield None, holder.cell_contents, partial(setattr, holder, "cell_contents")
+
+
+def _assign_tensor(assign: Callable[[Any], object], like: torch.Tensor, number: float) -> None:
+    assign(torch.full_like(like, number))
+
+
+def changes(before: Numbers, after: Numbers) -> dict[tuple[int, object], float]:
+    """Return by how much each number has changed, if it has."""
+    differences = {place: after[place].value - before[place].value for place in before.keys() & after.keys()}
+    return {
+        place: difference for place, difference in differences.items() if difference and math.isfinite(difference)
+    }
+
+
+def counter_in(model: torch.nn.Module, call: Callable[[], Any], captured: CapturedValues) -> str:
+    """Describe a counter on which the result of a `call` depends, or return "". All effects are undone."""
+    if not captured.has_project_code or not can_probe(model, captured):
         return ""
-    captured = trial.captured_values()
-    if not can_probe(trial.model, captured):
-        return ""
+    trial = _CounterTrial(model, call, captured)
     try:
-        batch = Examples(trial.loader, items)
-        usual, counters = _measure(trial, batch, captured, holders, None)
-        for counter in counters:
-            moved, _ = _measure(trial, batch, captured, holders, counter)
-            if math.isfinite(usual) and not math.isclose(moved, usual, rel_tol=TOLERANCE):
-                return f"{type(counter.holder).__name__}.{counter.name}"
+        usual, far_values = trial.find_counters()
+        if far_values and trial.differs(usual, far_values):
+            alone = (place for place, value in far_values.items() if trial.differs(usual, {place: value}))
+            name = numbers_in(captured)[next(alone, next(iter(far_values)))].name
+            return f"`{name}`" if name else "a variable"
     except (Exception, HasOutput) as error:  # The script's own code may raise anything.
         log.debug("cannot try the counters of the loss: %r", error)
     return ""
 
 
-def _measure(
-    trial: LossTrial, batch: Examples, captured: CapturedValues, holders: list[Any], moved: _Counter | None
-) -> tuple[float, list[_Counter]]:
-    """Return the loss with one counter `moved` ahead, and the numbers that it has changed. All effects are undone."""
-    with without_compilation(), training_without_dropout(trial.model), without_trace(captured):
-        if moved is not None:
-            setattr(moved.holder, moved.name, moved.far_value)
-        earlier = list(map(_numbers_of, holders))
-        loss = float(trial.loss(batch.collate(slice(None))))
-        counters = [
-            _Counter(holder, name, getattr(holder, name) + CALLS_AHEAD * (value - before[name]))
-            for holder, before in zip(holders, earlier, strict=True)
-            for name, value in _numbers_of(holder).items()
-            if before.get(name, value) != value
-        ]
-    return loss, counters
+class _CounterTrial(NamedTuple):
+    """Makes a call of the script's with some of its numbers moved, and leaves no trace."""
+
+    model: torch.nn.Module
+    call: Callable[[], Any]
+    captured: CapturedValues
+
+    def find_counters(self) -> tuple[list[float], dict[tuple[int, object], float]]:
+        """Return the usual result, and a far value for each number that two calls change, unlike a cache."""
+        with without_compilation(), training_without_dropout(self.model), without_trace(self.captured):
+            before = numbers_in(self.captured)
+            usual = _summary(self.call())
+            after = numbers_in(self.captured)
+            steps = changes(before, after)
+            if steps:
+                self.call()
+                steps = {place: steps[place] for place in changes(after, numbers_in(self.captured)) if place in steps}
+        return usual, {place: before[place].value + CALLS_AHEAD * step for place, step in steps.items()}
+
+    def differs(self, usual: list[float], moved: Mapping[tuple[int, object], float]) -> bool:
+        with without_compilation(), training_without_dropout(self.model), without_trace(self.captured):
+            numbers = numbers_in(self.captured)
+            for place, value in moved.items():
+                numbers[place].assign(value)
+            try:
+                result = _summary(self.call())
+            except LookupError:  # The counter selects an entry of a schedule.
+                return True
+        return len(result) != len(usual) or any(
+            math.isfinite(before) and not math.isclose(now, before, rel_tol=TOLERANCE)
+            for now, before in zip(result, usual, strict=True)
+        )
 
 
-def _numbers_of(holder: object) -> dict[str, float]:
-    """Read the numbers and single-element tensors among the attributes of an object and of its own classes."""
-    owners = [*filter(is_own_class, reversed(type(holder).__mro__)), holder]
-    values = {name: value for owner in owners for name, value in vars(owner).items() if not name.startswith("__")}
-    numbers = {name: value for name, value in values.items() if type(value) in (int, float)}
-    tensors = {name: value for name, value in values.items() if type(value) is torch.Tensor and value.numel() == 1}
-    return numbers | {name: tensor.item() for name, tensor in tensors.items()}
+def _summary(result: Any) -> list[float]:
+    """Describe a loss, a model's outputs or a batch by the size and the magnitude of each tensor."""
+    tensors = [leaf for leaf in leaves(result) if isinstance(leaf, torch.Tensor)]
+    return [number for tensor in tensors for number in (tensor.numel(), _magnitude(tensor))]
+
+
+def _magnitude(tensor: torch.Tensor) -> float:
+    """A language model's logits may leave no room for a copy."""
+    return float(torch.linalg.vector_norm(tensor if tensor.is_floating_point() else tensor.float(), 1))

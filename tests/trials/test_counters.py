@@ -2,41 +2,74 @@
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
 
-from anabranch.trials import counters
-from anabranch.trials.independence import LossTrial
+from anabranch.inspection import captured_values
+from anabranch.inspection.captured_values import CapturedValues
+from anabranch.trials.counters import counter_in
+
+global_calls = 0
+settings = {"temperature": 1.0}
 
 PENALTIES = {
-    "a slow ramp": (lambda model: 1e-6 * model.calls, "Counting.calls"),
-    "a late switch": (lambda model: float(model.calls > 5000), "Counting.calls"),
-    "a tensor": (lambda model: model.weight_of_penalty.clamp(max=1), "Counting.weight_of_penalty"),
+    "a slow ramp": (lambda model: 1e-6 * model.calls, "`calls`"),
+    "a late switch": (lambda model: float(model.calls > 5000), "`calls`"),
+    "a tensor": (lambda model: model.weight_of_penalty.clamp(max=1), "`weight_of_penalty`"),
+    "a global": (lambda _: min(1, global_calls / 1000), "`global_calls`"),
+    "an entry of a dictionary": (lambda _: max(0.1, settings["temperature"]), "`temperature`"),
+    "a class's attribute": (lambda _: min(1, Counting.shared_calls / 1000), "`shared_calls`"),
+    "an index into a schedule": (lambda model: [0.0, 0.1, 0.2, 0.3][model.calls], "`calls`"),
+    "a cache that the first call fills": (lambda model: model.cached_rows, ""),
     "only logs": (lambda model: model.constant, ""),
 }
 
 
 class Counting(torch.nn.Linear):
-    calls = 0
+    shared_calls = 0
 
     def __init__(self):
         super().__init__(4, 1)
+        self.calls = 0
         self.constant = 0.5
+        self.cached_rows = 0
         self.last_loss = 0.0
         self.weight_of_penalty = torch.zeros(())
 
 
-@pytest.mark.parametrize(("penalty", "named"), PENALTIES.values(), ids=PENALTIES)
-def test_a_counter_is_named_if_the_loss_follows_it(monkeypatch, penalty, named):
-    monkeypatch.setattr(counters, "is_own_class", lambda kind: kind is Counting)
-    model = Counting()
+@pytest.fixture(autouse=True)
+def this_file_is_the_project(monkeypatch):
+    monkeypatch.setattr(captured_values, "is_project", lambda file: file == __file__)
+    monkeypatch.setattr(captured_values, "_is_own_module", lambda name: name == __name__)
 
-    def loss(batch):
+
+@pytest.mark.parametrize(("penalty", "named"), PENALTIES.values(), ids=PENALTIES)
+def test_a_counter_is_named_if_the_loss_follows_it(penalty, named):
+    model = Counting()
+    batch = torch.randn(4, 4)
+
+    def loss():
+        global global_calls
+        global_calls += 1
+        Counting.shared_calls += 1
+        settings["temperature"] *= 0.999
         model.calls += 1
         model.weight_of_penalty += 1e-5
+        model.cached_rows = max(model.cached_rows, len(batch))
         total = model(batch).square().mean() + penalty(model)
         model.last_loss = float(total)
         return total
 
-    trial = LossTrial(model, DataLoader(torch.randn(8, 4), 4), loss, {}, lambda _: 1, is_float32=True)
-    assert counters.counter_in(trial, range(4)) == named
+    assert counter_in(model, loss, CapturedValues({"the loss": loss})) == named
     assert (model.calls, model.last_loss, model.weight_of_penalty) == (0, 0, 0)
+    assert (global_calls, Counting.shared_calls, settings) == (0, 0, {"temperature": 1.0})
+
+
+def test_a_collators_curriculum_in_a_closure_is_found():
+    batches = 0
+
+    def collate():
+        nonlocal batches
+        batches += 1
+        return {"input_ids": torch.ones(2, 64, dtype=torch.long)[:, : 8 + batches // 100]}
+
+    assert counter_in(torch.nn.Module(), collate, CapturedValues({"the collator": collate})) == "a variable"
+    assert batches == 0

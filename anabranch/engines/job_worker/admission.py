@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
+import torch
 from torch.optim import LBFGS
 
 from anabranch.engines.facts import JobFacts
@@ -27,11 +29,12 @@ from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.hook.brief import brief_run
 from anabranch.hook.options import launched
 from anabranch.identity.script import Script
+from anabranch.inspection.captured_values import CapturedValues
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.spec import RunSpec
 from anabranch.trials.counters import counter_in
 from anabranch.trials.dataset_reads import is_stateful
-from anabranch.trials.independence import LossTrial
+from anabranch.trials.independence import Examples, LossTrial
 from anabranch.workers.common.notes import rank_and_size, show
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.sampling.groups import Groups
@@ -221,11 +224,30 @@ class Admission:
         )
 
     def find_counter(self) -> str:
-        """Name a counter of the script's calls on which its loss depends, or return "". A site makes all calls."""
-        trial = self._script.divisible
-        if not isinstance(trial, LossTrial) or not isinstance(self.source, DatasetSource) or self._script.own_data:
+        """Describe a count of the script's calls on which its loss or its batches depend, or return ""."""
+        script = self._script
+        if script.own_data or script.draws is not None:  # A site makes all calls, and a data function has no order.
             return ""
-        return counter_in(trial, self.source.order.first(self.source.micro))
+        loader = plain_loader(script.loader)
+        if script.loss is None or script.has_standard_loss or rank_and_size()[1] > 1:
+            if not isinstance(self.source, DatasetSource):  # Every worker collates all batches of a stream.
+                return ""
+            collator = CapturedValues({"the collator": loader.collate_fn}, [loader.dataset])
+            return counter_in(torch.nn.Module(), self._trial_batch(), collator)
+        model = self._session._model
+        loss = script.loss
+        roots = {"the model": model, "the collator": loader.collate_fn, **script.holds}
+        captured = CapturedValues(roots, [loader.dataset, *model.parameters()])
+        batch = self._trial_batch()
+        return counter_in(model, lambda: loss(batch()), captured)
+
+    def _trial_batch(self) -> Callable[[], Any]:
+        """Return a function that collates the same micro-batch in each call. It reads the dataset only once."""
+        source = self.source
+        if not isinstance(source, DatasetSource):
+            return source.sample
+        examples = cache(lambda: Examples(plain_loader(self._script.loader), source.order.first(source.order.micro)))
+        return lambda: examples().collate(slice(None))
 
     def _on_rank_0(self, work: Callable[[], Any]) -> Any:
         return self._session._on_rank_0(lambda _: work())

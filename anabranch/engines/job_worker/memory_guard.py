@@ -90,7 +90,7 @@ class MemoryGuard:
             _claim_for_memory(worker, name)
 
     def note_counter(self, counter: str, *, is_first_step: bool) -> None:
-        """The script's loss depends on this attribute, which counts its calls. All counters begin equal."""
+        """The script's training depends on this `counter` of its calls. All counters begin equal."""
         if not self._worker.on_rank_0(skips_guards):
             self._counter = counter
         if not is_first_step:
@@ -99,8 +99,8 @@ class MemoryGuard:
     def _claim_for_counter(self) -> None:
         if counter := self._counter:
             self._counter = ""
-            obstacle = f"has a loss that depends on `{counter}`, a count of its calls"
-            _claim_job(self._worker, self._name, obstacle, "compute that value from the trainer's `global_step`")
+            obstacle = f"depends on {counter}, a count of its own calls"
+            _claim_job(self._worker, self._name, obstacle, "compute that value from the number of the step")
 
     def begin_step(self, batches: list[Any]) -> None:
         self._has_stepped = True

@@ -142,8 +142,12 @@ class JobWorker:
         if self._rank_zero.client is not None:
             self._rank_zero.client.between_steps.append(script_runs.follow_lead)
 
+    def note_counter(self, counter: str) -> None:
+        """Leave the job to one worker, because the script depends on this count of its own calls."""
+        self._memory_guard.note_counter(counter, is_first_step=False)
+
     def outlive_host(self, stack: ExitStack) -> None:
-        """Keep the script running if `launch --on` moves the host. A trainer calls this before its first step."""
+        """Keep the script running if `launch --on` moves the host. Call this before the first step."""
         client = self._rank_zero.client
         if client is not None and own_folder() and self.has_steps_left and rank_and_size()[1] == 1:
             move = self._rank_zero.with_controls(lambda controls: TrainerMove(self, self._admission, controls, stack))

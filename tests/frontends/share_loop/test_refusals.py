@@ -108,6 +108,28 @@ def test_the_script_stops_without_ending_the_job(scripted, script, remedy):
     assert "done" not in run.closed
 
 
+@pytest.mark.parametrize(
+    ("advanced", "counters", "last"),
+    [
+        (lambda beta, _: beta + 0.01, ["`beta`"], 0.58),
+        (lambda beta, _: beta * 0.9, ["`beta`"], 0.5 * 0.9**8),
+        (lambda _, step: 0.5 + 0.01 * step, [], 0.57),
+        (lambda beta, step: beta + 1 / (3 + step**3), [], None),
+    ],
+    ids=["a ramp", "a decay", "by the job's step", "a sum of losses"],
+)
+def test_a_value_that_follows_the_workers_own_passes_leaves_the_job_to_one(scripted, advanced, counters, last):
+    run = scripted(range(8), company=False)
+    model, optimizer, loader = parts()
+    job = anabranch.share(model, optimizer, loader, steps=8)
+    beta = 0.5
+    for step in job.steps():
+        beta = advanced(beta, step)
+        train(model, optimizer, *job.batches())
+    assert run.counters == counters
+    assert last is None or beta == pytest.approx(last), "the rehearsal has left no trace"
+
+
 def test_every_front_end_uses_only_the_public_members_of_its_worker():
     package = Path(anabranch.__file__).parent
     files = [*package.glob("frontends/**/*.py"), package / "engines/job_worker/job.py"]

@@ -70,7 +70,7 @@ class ScriptedRun:
         self.counted, self.compared, self.closed, self.stopped_at = [], [], [], None
         self._then, self._weights, self._final, self.start = then, weights, final, start
         self.step = self._turns[0][0] if self._turns else 0
-        self.losses, self.reports = [], []
+        self.losses, self.reports, self.counters = [], [], []
 
     # --- the session ---
 
@@ -165,6 +165,9 @@ class ScriptedRun:
         self.complete = True
         self.finish()
 
+    def note_counter(self, counter):
+        self.counters.append(counter)
+
     def note_checkpoint(self, step):
         self.propose(f"checkpoint at {step}", True)
 
@@ -198,6 +201,7 @@ class ScriptedRun:
         pass
 
     begin_epoch = begin = announce_end = discard_step_time = mark_step = suspect_shared_folder = _ignored
+    outlive_host = _ignored
 
 
 def parts(batches=4):

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from anabranch.frontends.unchanged_loop.evidence.examination import Examination
+from anabranch.frontends.unchanged_loop.evidence.outer_counters import OuterCounters
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.eager import outside_graphs
 from anabranch.frontends.unchanged_loop.patches.module_calls import Interceptor, ModuleCalls
@@ -80,6 +81,7 @@ class Repeater:
         self._draws = draws
         self._examination = examination
         self._evidence = examination.evidence
+        self._counters = OuterCounters(examination.evidence)
         self._trained = trained
         self._may_train_now = may_train_now
         self._calls = BatchCalls(draws, examination)
@@ -233,6 +235,8 @@ class Repeater:
                 self.repeated_calls += 1
                 self.has_answered_last = True
                 return None, result.output
+            if is_trained:
+                self._counters.before_call(module, partial(self._modules.call_unseen, run))
             running = running._replace(real=self._calls.begin_real(call))
         return running, None
 
@@ -248,6 +252,7 @@ class Repeater:
     def _end_call(self, token: Interceptor, arguments: Any, output: Any, running: _RunningCall) -> None:
         nodes = range(running.first_node, torch._C._autograd._get_sequence_nr())
         with self._evidence.guarding(f"recording `{type(token.module()).__name__}`"):
+            self._counters.after_call()
             if running.real is not None and not self._is_paused:
                 self._calls.end_real(running.real, output, nodes)
             elif self._examination.is_tracing:

@@ -1,0 +1,67 @@
+"""Finds a value that a loop advances by its own passes, such as `beta += 0.001`, instead of by `job.step`.
+
+Each of three workers may make a third of the passes, so its `beta` would reach a third of its value. A float that
+changes by a constant amount or factor in three steps is therefore watched while the last of them is rehearsed once
+more. One that follows `job.step` stays as it is then.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+
+from anabranch.frontends.share_loop.state.variables import LoopVariables, Path, path_text
+
+LOOKS = 4  # after so many steps in a row
+_TOLERANCE = 1e-6
+
+
+class OwnCounts:
+    """Call `after_step` at the end of each ordinary step, and `after_repeat` after a rehearsal that repeats one.
+
+    Attributes:
+        found: Describes such a value, or is "".
+    """
+
+    def __init__(self, variables: LoopVariables) -> None:
+        self.found = ""
+        self._variables = variables
+        self._looks: list[dict[Path, float]] = []
+        self._suspects: list[Path] = []
+
+    @property
+    def wants_probe(self) -> bool:
+        """Whether the last step should be rehearsed once more."""
+        return bool(self._suspects)
+
+    def after_step(self) -> None:
+        if len(self._looks) == LOOKS:
+            return
+        # `settings.py` watches the optimizers, and the job keeps the schedulers and the averages at its step.
+        found = self._variables.find().items()
+        own = ((path, value) for path, value in found if path[0] not in ("optimizer", "scheduler", "ema"))
+        self._looks.append({path: value for path, value in own if type(value) is float})
+        if len(self._looks) == LOOKS:
+            series = {path: [look.get(path, math.nan) for look in self._looks] for path in self._looks[0]}
+            self._suspects = [path for path, values in series.items() if _is_schedule(values)]
+
+    def after_repeat(self) -> None:
+        """Note which suspects the rehearsal has advanced, and undo that."""
+        found = self._variables.find() if self._suspects else {}
+        for path in self._suspects:
+            value = self._looks[-1][path]
+            if found.get(path) != value:
+                self.found = self.found or f"`{path_text(path)}`"
+                self._variables.assign(found, path, value)
+        self._suspects = []
+
+
+def _is_schedule(values: list[float]) -> bool:
+    """Whole numbers count examples or steps, as for a mean."""
+    if values[0] == values[1] or all(value.is_integer() for value in values):
+        return False
+    differences = [after - before for before, after in pairwise(values)]
+    factors = [after / before - 1 if before else math.nan for before, after in pairwise(values)]
+    return any(
+        all(math.isclose(one, steps[0], rel_tol=_TOLERANCE) for one in steps) for steps in (differences, factors)
+    )
