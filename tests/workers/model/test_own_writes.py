@@ -14,9 +14,11 @@ def looks_in_every_step(monkeypatch):
     monkeypatch.setattr(own_writes, "FIRST_LOOKS", 100)
 
 
-def found_after(model, between):
+def found_after(model, between, hook=None):
     """Train five steps, and call `between` after the third."""
     optimizer = torch.optim.Adam(model.parameters())
+    if hook:
+        optimizer.register_step_post_hook(hook)
     writes = OwnWrites(model, [optimizer])
     for step in range(5):
         model(torch.randn(4, 8)).square().sum().backward()
@@ -34,6 +36,19 @@ def layers():
 def test_a_mask_through_data_changes_the_weights():
     model = layers()
     assert found_after(model, lambda _: [layer.weight.data[::2].zero_() for layer in model]) == "weights"
+
+
+def test_a_single_value_that_no_sample_has_counts_too():
+    model = nn.Sequential(nn.Linear(8, 300), *(nn.Linear(300, 300) for _ in range(20)))
+    assert found_after(model, lambda _: model[4].weight.data[0, 1].zero_()) == "weights"
+
+
+@pytest.mark.parametrize("clips", [False, True])
+def test_a_hook_of_the_optimizer_counts_if_it_writes(clips):
+    model = layers()
+    limit = 0.1 if clips else 100
+    found = found_after(model, lambda _: None, lambda *_: model[3].weight.data.clamp_(-limit, limit))
+    assert found == ("weights" if clips else "")
 
 
 def test_torchs_pruning_changes_the_buffers():
