@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import logging
+import os
 import platform
 import sys
 from collections.abc import Mapping, Sequence
@@ -248,9 +249,22 @@ def _text(value: str) -> str:
     return f"{text[:_MAX_TEXT]}… #{short_digest(text)}"
 
 
+def _libraries() -> str:
+    """A package's metadata folder has its version, which may stay the same if it comes from a folder or from git."""
+    found: list[object] = []
+    for folder in sorted(
+        {one for path in sys.path for one in Path(path).glob("*.dist-info")}, key=lambda one: one.name
+    ):
+        found.append(folder.name)
+        with suppress(OSError):
+            if os.path.lexists(folder / "direct_url.json"):
+                found.append((folder / "RECORD").read_bytes())
+    return short_digest(str(found))
+
+
 def _details(description: Mapping[str, Any]) -> dict[str, str]:
-    """Return the names by which people recognize the job, and a digest of the script's exact text."""
-    details = {}
+    """Return the names by which people recognize the job, and digests of the script's text and its libraries."""
+    details = {"libraries": _libraries()}
     name = description.get("name")
     if name:
         if name.count("/") == 1 and not name.startswith(("/", ".")):

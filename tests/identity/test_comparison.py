@@ -18,6 +18,9 @@ from anabranch.inspection import names
 from anabranch.queue.protocol.messages import JobRecipe
 from tests.identity.outlines import ROWS, changed, fine_tuned, kinds, network, outline
 
+#: Such a script joins a running job without a word, but a job that ended before its launch is trained again.
+UNPROVEN = ["unchecked"]
+
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
@@ -51,7 +54,7 @@ def test_the_options_of_a_loss_count_and_those_of_a_machine_do_not():
 def test_no_unseeded_initialization_is_taken_for_another_model():
     rows = ROWS[:8]  # Each outline reads all of its rows, which say nothing about the model.
     first = outline(rows=rows)
-    assert [seed for seed in range(1, 300) if kinds(outline(network(seed), rows), first)] == []
+    assert [seed for seed in range(1, 300) if kinds(outline(network(seed), rows), first) != UNPROVEN] == []
 
 
 @pytest.mark.parametrize("precision", [torch.bfloat16, torch.float16])
@@ -60,8 +63,21 @@ def test_weights_that_are_loaded_in_half_precision_are_the_same(precision):
 
 
 @pytest.mark.parametrize("steps", [100, 50], ids=["max_steps", "epochs"])
-def test_another_number_of_gpus_is_no_difference(steps):
-    assert kinds(outline(batch=16, steps=steps, devices=2)) == []
+def test_another_number_of_gpus_is_no_other_experiment(steps):
+    assert kinds(outline(batch=16, steps=steps, devices=2)) == UNPROVEN
+
+
+@pytest.mark.parametrize("file", ["peft-0.23.dist-info/RECORD", "own-1.0.dist-info/RECORD"])
+def test_a_finished_job_is_trained_again_after_an_installation(tmp_path, monkeypatch, file):
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in ("own-1.0.dist-info/direct_url.json", "own-1.0.dist-info/RECORD"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("first")
+    first = outline()
+    assert kinds(outline(), first) == []
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text("second")
+    assert kinds(outline(), first) == UNPROVEN
 
 
 def test_a_checkpoint_has_other_weights_and_still_belongs_to_its_job():
@@ -78,7 +94,7 @@ def holding(value, **more):
 
 def test_an_argument_may_differ_only_if_the_training_cannot_read_what_it_became():
     first = holding(2.0, words="--x 1")
-    assert kinds(holding(2.0, words="--x 3"), first) == []
+    assert kinds(holding(2.0, words="--x 3"), first) == UNPROVEN
     assert kinds(holding(6.0, words="--x 3"), first) == ["experiment"]
     assert kinds(holding(2.0, words="--x 3", model=network(1)), first) == ["experiment"], (
         "it may be the weights' seed"
@@ -104,7 +120,10 @@ def test_a_checkpoint_that_an_argument_names_counts_by_its_content(tmp_path):
         return outline(network(seed), words=f"--init {tmp_path / name}")
 
     first = loaded("a.pt", "one", 0)
-    assert (kinds(loaded("copy.pt", "one", 1), first), kinds(loaded("a.pt", "two", 1), first)) == ([], ["experiment"])
+    assert (kinds(loaded("copy.pt", "one", 1), first), kinds(loaded("a.pt", "two", 1), first)) == (
+        UNPROVEN,
+        ["experiment"],
+    )
 
 
 def test_a_variable_that_names_the_machine_may_differ_and_no_other():
@@ -132,7 +151,7 @@ def test_an_argument_that_names_the_output_or_a_path_may_also_choose_something()
         )
 
     first = named("a", "a", "left")
-    assert kinds(named("b", "a", "right"), first) == kinds(named("/mnt/b", "a", "right"), first) == []
+    assert kinds(named("b", "a", "right"), first) == kinds(named("/mnt/b", "a", "right"), first) == UNPROVEN
     assert kinds(named("b", "b", "right"), first) == kinds(named("/mnt/b", 1, "right"), first) == ["experiment"]
 
 
@@ -168,7 +187,7 @@ def test_a_head_that_is_drawn_again_is_noticed_however_deep_the_model_is():
         model[-2].reset_parameters()
         return outline(model, loss=lambda _: model[-2].weight.sum())
 
-    assert kinds(deep(1), deep(2)) == []
+    assert kinds(deep(1), deep(2)) == UNPROVEN
 
 
 def test_arguments_do_not_depend_on_their_spelling():
