@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gzip
 import os
+import shutil
 import subprocess
 
 import pytest
@@ -134,6 +136,26 @@ def test_a_secret_is_found_anywhere_in_a_large_text(root, encoding):
     (root / "explore.ipynb").write_text(f"{before}{SECRET}", encoding=encoding)
     write(root, "clean.ipynb", text=before)
     assert planned(root).files == {"train.py", "clean.ipynb"}
+
+
+@pytest.mark.parametrize("kind", ["zip", "tar", "gztar", "bztar", "xztar"])
+@pytest.mark.parametrize(("member", "text"), [("notes/setup.txt", f"token: {SECRET}"), ("notes/.env", "KEY=other")])
+def test_a_backup_with_a_secret_or_a_key_stays_here(root, tmp_path_factory, kind, member, text):
+    os.environ["MY_TOKEN"] = SECRET
+    packed = tmp_path_factory.mktemp("packed")
+    (packed / "a.bin").write_bytes(bytes(2 * secret_files.PART_BYTES))
+    clean = shutil.make_archive(str(root / "rows"), kind, packed)
+    write(packed, member, text=text)
+    shutil.make_archive(str(root / "backup"), kind, packed)
+    assert planned(root).files == {"train.py", os.path.basename(clean)}
+
+
+def test_a_compressed_file_is_searched_and_a_damaged_one_travels(root):
+    os.environ["MY_TOKEN"] = SECRET
+    (root / "run.log.gz").write_bytes(gzip.compress(f"{'x' * 1000}{SECRET}".encode()))
+    (root / "rows.jsonl.gz").write_bytes(gzip.compress(b"{}" * 1000)[:-10])
+    write(root, "model.pth.tar", "other.zip")
+    assert planned(root).files == {"train.py", "rows.jsonl.gz", "model.pth.tar", "other.zip"}
 
 
 @pytest.mark.processes

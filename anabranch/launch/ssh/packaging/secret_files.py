@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
 import hashlib
+import lzma
 import os
 import re
+import tarfile
+import zipfile
+import zlib
 from array import array
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import IO, Any
 
 from anabranch._util.text import unicode_encoding
 from anabranch._version import VERSION
@@ -20,12 +27,19 @@ from anabranch.launch.ssh.packaging import variables
 PART_BYTES = 1 << 20  # A larger file is searched in parts, and remembered by itself.
 OVERLAP_BYTES = 1 << 14
 MIN_REMEMBERED_FILES = 20
+MAX_ARCHIVE_BYTES = 256e6  # A larger one is a dataset, and would take minutes to unpack.
 
 _KEYS = re.compile(
     r"\.env(rc|\..*)?|.*\.(env|pem|key|p12|pfx|ppk)|id_(rsa|dsa|ecdsa|ed25519).*|credentials(.*\.json)?|kaggle\.json"
     r"|\.(ssh|aws|azure|gnupg|kube|docker|netrc|pypirc|npmrc|git-credentials|anabranch-url)"
     r"|secrets\.(json|toml|ya?ml)"
 )
+#: A dataset's members may end in `.key` or `.env`, so only the names that are surely a key's count within an archive.
+_ARCHIVED_KEYS = re.compile(
+    r"(^|/)(\.env|\.netrc|\.git-credentials|kaggle\.json|\.aws/credentials|id_(rsa|ecdsa|ed25519))$"
+)
+_DECOMPRESSORS: dict[str, Callable[[Path], Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+_UNREADABLE = (OSError, EOFError, RuntimeError, zipfile.BadZipFile, tarfile.TarError, zlib.error, lzma.LZMAError)
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\n)+[\w+/]{20}")
 #: A dataset has too many of these to read them at every launch.
 _MEDIA = {".jpg", ".jpeg", ".png", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".wav", ".flac", ".mp3", ".ogg", ".mp4"}
@@ -52,15 +66,37 @@ def is_key(path: Path) -> bool:
     return False
 
 
-def _parts_of(path: Path) -> Iterator[bytes]:
+def _parts_of(file: IO[bytes]) -> Iterator[bytes]:
     """Yield a text in overlapping parts. Weights and other binary files have any settings at their beginning."""
-    with path.open("rb") as file:
-        part = file.read(PART_BYTES)
+    part = file.read(PART_BYTES)
+    yield part
+    is_text = b"\0" not in part or not unicode_encoding(part).startswith("utf-8")
+    while is_text and (more := file.read(PART_BYTES)):
+        part = part[-OVERLAP_BYTES:] + more
         yield part
-        is_text = b"\0" not in part or not unicode_encoding(part).startswith("utf-8")
-        while is_text and (more := file.read(PART_BYTES)):
-            part = part[-OVERLAP_BYTES:] + more
-            yield part
+
+
+def _members_of(path: Path) -> Iterator[tuple[str, IO[bytes]]]:
+    """Yield the files within an archive or a compressed file, each with its name. Media are left out."""
+    suffixes = [suffix.lower() for suffix in path.suffixes[-2:]] or [""]
+    if suffixes[-1] == ".zip":
+        with zipfile.ZipFile(path) as archive:
+            for entry in archive.infolist():
+                if not entry.is_dir() and not _is_media(entry.filename):
+                    with archive.open(entry) as member:
+                        yield entry.filename, member
+    elif ".tar" in suffixes or suffixes[-1] == ".tgz":
+        with tarfile.open(path) as tape:
+            for record in tape:
+                if record.isfile() and not _is_media(record.name) and (content := tape.extractfile(record)):
+                    yield record.name, content
+    elif suffixes[-1] in _DECOMPRESSORS:
+        with _DECOMPRESSORS[suffixes[-1]](path) as file:
+            yield path.stem, file
+
+
+def _is_media(name: str) -> bool:
+    return os.path.splitext(name)[1].lower() in _MEDIA
 
 
 @dataclass
@@ -94,7 +130,7 @@ class WithheldSecrets:
     def in_file(self, path: Path, status: os.stat_result) -> str:
         """Name a secret that the file holds, or return ""."""
         name = self._files.get((status.st_dev, status.st_ino), "")
-        if name or path.suffix.lower() in _MEDIA:
+        if name or _is_media(path.name):
             return name
         # The script itself may set HF_HOME.
         if path.name in variables.HUB_TOKEN_FILES and status.st_size <= PART_BYTES:
@@ -103,7 +139,13 @@ class WithheldSecrets:
                 return "HF_TOKEN"
         if not (self._values or self._assignments):
             return ""
-        return next(filter(None, map(self.in_data, _parts_of(path))), "")
+        with path.open("rb") as file:
+            return self.in_stream(file)
+
+    def in_stream(self, file: IO[bytes]) -> str:
+        """Name a secret that an open file holds, or return ""."""
+        parts = _parts_of(file) if self._values or self._assignments else ()
+        return next(filter(None, map(self.in_data, parts)), "")
 
     def in_data(self, data: bytes) -> str:
         """Name a secret that these bytes contain, or return ""."""
@@ -195,4 +237,16 @@ class SecretSearch:
                 found[name] = ""
             elif self._secrets is not None and (variable := self._secrets.in_file(path, status)):
                 found[name] = variable
+            elif status.st_size <= MAX_ARCHIVE_BYTES and (within := self._in_archive(path)) is not None:
+                found[name] = within
         return found
+
+    def _in_archive(self, path: Path) -> str | None:
+        """Name a secret within an archive, such as a backup. A key gives "", and a clean archive None."""
+        with suppress(*_UNREADABLE):  # It is no archive, or an encrypted one.
+            for name, member in _members_of(path):
+                if _ARCHIVED_KEYS.search(name.lower()):
+                    return ""
+                if self._secrets is not None and (variable := self._secrets.in_stream(member)):
+                    return variable
+        return None
