@@ -229,6 +229,7 @@ class FileWrappers:
             path = path_of(file) or path_of(getattr(file, "name", None))
             if path and "://" not in str(file):
                 self._note_save_folder(os.path.dirname(os.path.realpath(path)))
+                self._notes.add(WROTE, path)
             self.before_write(file)
             with self._writing(path, is_by_saver=True):
                 return function(*args, **named)

@@ -52,6 +52,7 @@ class Sought:
     actual: str  # on that one
     is_sent: bool  # It lies among the worker's own files.
     is_new: bool  # It has been written since the script's start.
+    is_leftover: bool  # An earlier launch with other files or options has written it.
     found: list[int] | None  # a file's size and time, or `sought.FOLDER`
     #: Likewise the entries of a listed folder, with None for those that need no comparison. For a missed folder,
     #: these are the files that the script has put into it before its training.
@@ -67,13 +68,15 @@ class Findings:
     marks: list[str] = field(default_factory=list)
     lacking: list[str] = field(default_factory=list)  # paths that only this machine has
     differing: list[str] = field(default_factory=list)
+    leftovers: list[str] = field(default_factory=list)  # of earlier launches, which only that machine has
     variables: list[str] = field(default_factory=list)
     placeholders: list[str] = field(default_factory=list)  # the names of those that the script has read
     overwritten: list[str] = field(default_factory=list)  # data files that have changed for several workers at once
 
     @property
     def is_as_alone(self) -> bool:
-        return not (self.lacking or self.differing or self.variables or self.placeholders or self.overwritten)
+        paths = self.lacking or self.differing or self.leftovers or self.placeholders or self.overwritten
+        return not (paths or self.variables)
 
 
 async def look(
@@ -94,6 +97,7 @@ async def look(
         comparison = _Comparison(launch)
         await asyncio.to_thread(comparison.run, [Sought(**fields) for fields in report["paths"]])
         findings.lacking = sorted(comparison.lacking)
+        findings.leftovers = sorted(comparison.leftovers)
         findings.differing = sorted({*comparison.larger, *await copies.differing(machine, comparison.pairs)})
     return findings
 
@@ -103,6 +107,7 @@ class _Comparison:
 
     def __init__(self, launch: LaunchContext) -> None:
         self.lacking: set[str] = set()
+        self.leftovers: set[str] = set()
         self.larger: set[str] = set()  # folders in which the machine has further examples
         self.pairs: dict[str, Counterpart] = {}  # files whose content must be equal
         self._record = launch.record
@@ -116,6 +121,8 @@ class _Comparison:
         """Compare each path that the script has sought on its machine with the same path here."""
         for note in notes:
             with suppress(OSError, ValueError):  # The script could not read it here either.
+                if note.is_leftover and not os.path.exists(note.path) and self._counts(note.path):
+                    self.leftovers.add(note.path)
                 if not os.path.exists(note.path) or not self._counts(note.path):
                     continue
                 if note.kind == lookups.LISTED:

@@ -29,6 +29,14 @@ def describe(launch: LaunchContext, worker: str, findings: Findings) -> str:
             f"script does not have the same inputs as here. Launch again{again}: "
             "each worker there now gets its own copy"
         )
+    if findings.leftovers:
+        accepted = _typed(launch, _widened(launch, findings.leftovers))
+        return (
+            f"on {worker}, the script has read {list_some(findings.leftovers, 3)}, which an earlier launch with "
+            "other files or options has left there, and which this machine lacks. Delete "
+            f"{list_some(accepted, 3)} there, so that the script makes it anew. `{option('--ignore', accepted)}` "
+            "uses it as it is"
+        )
     unread = [str(root / name) for name in findings.placeholders]
     kinds = {
         "has not found {}": _typed(launch, findings.lacking),

@@ -40,7 +40,7 @@ from anabranch._util.files import write_atomically
 from anabranch.hook import earlier_files, marks, timeline
 from anabranch.hook.file_layout import TREE, FileLayout, is_within
 from anabranch.hook.file_stamps import PROJECT, is_unchanged, stamp
-from anabranch.launch.ssh.remote import manifest, overlay, placing
+from anabranch.launch.ssh.remote import leftovers, manifest, overlay, placing
 from anabranch.launch.ssh.remote.keeper import end_previous
 from anabranch.launch.ssh.remote.links import withdraw
 from anabranch.launch.ssh.remote.placing import remove_links
@@ -164,6 +164,9 @@ def _listed(state: dict[str, Any], project: dict[str, Any]) -> set[str]:
 
 def _end_earlier_launch(place: str) -> None:
     end_previous(place)
+    places = Path(place).parent  # The earlier launch may have had other workers than this one.
+    origins = {other: read_state(other).get("origin", "") for other in places.iterdir() if other.is_dir()}
+    leftovers.remember(places, origins)
     marks.clear(place)
     timeline.clear(place)
     earlier_files.clear(place)
@@ -258,10 +261,10 @@ def _downloads(
     early = marks.stamps_at_first_join(str(folder))
     if early is not None:
         early = state["baseline"] | early
-    leftovers = {name for name in present if name not in state["files"] and name not in project["files"]}
-    leftovers = {name for name in leftovers if not S_ISLNK(present[name].st_mode) or not name.startswith("/")}
+    unsent = {name for name in present if name not in state["files"] and name not in project["files"]}
+    unsent = {name for name in unsent if not S_ISLNK(present[name].st_mode) or not name.startswith("/")}
     downloads = {}
-    for top, names in by_top(leftovers, project["files"]).items():
+    for top, names in by_top(unsent, project["files"]).items():
         if early is not None and any(not is_unchanged(present[name], early.get(name)) for name in names):
             continue
         if top == ".git" or any(overlaps(top, output) for output in project["outputs"]):

@@ -20,6 +20,7 @@ from anabranch.hook import lookups, marks
 from anabranch.hook.file_layout import FileLayout, is_within
 from anabranch.hook.machine_paths import is_librarys_name
 from anabranch.launch.ssh.remote import manifest, placing, shared_data
+from anabranch.launch.ssh.remote.leftovers import Leftovers
 from anabranch.launch.ssh.remote.store import digest_of
 
 FOLDER = [-1, 0]  # in place of a file's size and modification time
@@ -71,13 +72,15 @@ def look(place: str, offset: int, store: str = "") -> dict[str, Any]:
     paths = []
     began_ns = manifest.stored_ns(place) if notes else 0
     whole_folders = {layout.path_of(name) for name in project["whole_folders"]}
+    leftovers = Leftovers(place, project.get("origin", ""))
     for (kind, path, pattern), is_early in notes.items():
         if kind == lookups.LISTED and on_disk(layout, path) in whole_folders:
             continue
         if kind in (lookups.MISSED, lookups.LISTED, lookups.READ) and "\0" not in path:
+            described = _describe(layout, kind, path, began_ns, joined_at)
+            is_leftover = kind == lookups.READ and not described["is_new"] and leftovers.has(described["actual"])
             paths.append(
-                {"kind": kind, "pattern": pattern, "is_early": is_early}
-                | _describe(layout, kind, path, began_ns, joined_at)
+                {"kind": kind, "pattern": pattern, "is_early": is_early, "is_leftover": is_leftover} | described
             )
     return {
         "offset": offset,

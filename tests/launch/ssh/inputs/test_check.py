@@ -64,6 +64,39 @@ def test_whatever_a_script_seeks_in_vain_gets_one_complete_remedy(worker, lab, h
     assert worker.problem() == ""
 
 
+@pytest.mark.parametrize(
+    "save",
+    [
+        "open(cache, 'w').write('old rows')",
+        "open(cache + '.part', 'w').write('old rows'); os.replace(cache + '.part', cache)",
+        pytest.param("import torch; torch.save('old rows', cache)", marks=pytest.mark.slow),
+    ],
+)
+def test_a_cache_that_an_earlier_launch_has_left_outside_the_project_stops_a_changed_one(
+    worker, lab, tmp_path, monkeypatch, save
+):
+    machine_home = tmp_path / "machine/home"
+    machine_home.mkdir(parents=True)
+    code = f"cache = os.path.expanduser('~/features.pt')\nif not os.path.exists(cache): {save}\nopen(cache)"
+    users_cache = os.path.expanduser("~/features.pt")
+
+    def problem_of(launch, **options):
+        worker.start(launch, **options)
+        with monkeypatch.context() as patch:
+            patch.setenv("HOME", str(machine_home))
+            worker.run(code)
+            return worker.problem()
+
+    assert problem_of("1") == ""
+    assert problem_of("2") == "", "the same launch may use its cache"
+    write(lab, "part-1.csv", text="corrected rows")
+    for launch in "34":
+        assert f"has read {users_cache}, which an earlier launch with other files" in problem_of(launch)
+    assert problem_of("5", ignored=[users_cache]) == ""
+    (machine_home / "features.pt").unlink()
+    assert [problem_of("6"), problem_of("7")] == ["", ""]
+
+
 def test_habits_of_scripts_and_libraries_raise_no_alarm(worker, lab):
     write(lab, ".env", text="MY_TOKEN=0123456789\n")
     write(lab, "../.config/tool/Arial.ttf")
