@@ -35,6 +35,7 @@ LEFT_BEHIND = "left-behind"  # It has not managed that, and must be started agai
 NEEDS_ALL_GPUS = "needs-all-gpus"
 NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
 SKIPPED_PUSH = "skipped-push"  # Its latest push to the Hub was not made.
+REPEATED_UPLOAD = "repeated-upload"  # Its latest upload has the weights of an earlier pause (`other_uploads.py`).
 STANDS_BY = "stands-by"  # Another worker writes the job's run in a tracker.
 #: The job's uploads are complete only if another worker finishes.
 LEFT_UPLOADS = frozenset({SKIPPED_PUSH, STANDS_BY})

@@ -59,7 +59,8 @@ class Job:
         return self.files()
 
     def end(self, *finished: str) -> dict[str, str]:
-        asyncio.run(Retrieval(self.launch, self.machines).run(finished, outside=False))
+        self.retrieval = Retrieval(self.launch, self.machines)
+        asyncio.run(self.retrieval.run(finished, outside=False))
         ending.report(self.launch)
         return self.files()
 

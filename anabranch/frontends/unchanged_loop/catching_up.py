@@ -16,7 +16,7 @@ from anabranch._util.values import count_text, duration_text
 from anabranch.hook import catch_up_files, marks
 from anabranch.hook.file_layout import FileLayout
 from anabranch.hook.options import LaunchOptions, launched, note_about_files
-from anabranch.hook.trackers import hub_pushes
+from anabranch.hook.trackers import hub_pushes, other_uploads
 from anabranch.workers.common.notes import show
 
 MAX_RESTED_SHARE = 0.5  # A moving average has forgotten a rest that ended within this share of the batches.
@@ -100,6 +100,7 @@ class CatchUp:
         self.note_arrival()
         self.has_passed_pauses = True
         hub_pushes.reasons_to_skip.add(_IS_CATCHING_UP)
+        other_uploads.begin()
         if self._files is not None:
             self._files.begin()
 
@@ -120,6 +121,7 @@ class CatchUp:
             self._announce_level(position, time.monotonic() - self._behind_since)
         self._behind_since = None
         hub_pushes.reasons_to_skip.discard(_IS_CATCHING_UP)
+        other_uploads.end()
         if self._own_folder:
             marks.remove(self._own_folder, marks.CATCHING_UP)
 

@@ -434,16 +434,20 @@ class Controller:
         if self._record.state != "finished" or self._was_stopped:
             return self._status_without_results
         self._error = None
-        if self._pool.lacks_uploads():
-            self._notify(
-                "the script's files are here, but the worker that uploads has not finished. The Hub or the tracker "
-                "may lack the last results, so upload those from here"
-            )
+        if problem := self._problem_of_uploads():
+            self._notify(f"the script's files are here, but {problem}, so upload the last results from here")
             return EXIT_ERROR
         return EXIT_ERROR if retrieval.is_incomplete else 0
 
+    def _problem_of_uploads(self) -> str:
+        if self._pool.lacks_uploads():
+            return "the worker that uploads to the Hub or a tracker has not finished"
+        if late := [worker.name for worker in self._pool.workers if worker.has_repeated_upload]:
+            return f"{list_some(late)} has repeated the upload of an earlier epoch, and has ended before it caught up"
+        return ""
+
     async def _describe_ending(self) -> LaunchEnding:
-        is_complete = not (self._retrieval.is_incomplete or self._pool.lacks_uploads())
+        is_complete = not (self._retrieval.is_incomplete or self._problem_of_uploads())
         outcome, says = summary.outcome_of(
             self._record, self._pool.workers, was_stopped=self._was_stopped, is_complete=is_complete
         )

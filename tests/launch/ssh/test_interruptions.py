@@ -139,6 +139,15 @@ def test_a_spare_that_still_downloads_does_not_delay_the_results(tmp_path, monke
     assert newest_epoch(fleet.project, "model.pt") == EPOCHS
 
 
+def test_a_spare_that_has_uploaded_an_earlier_epoch_fails_the_launch(tmp_path, monkeypatch):
+    fleet = Fleet(tmp_path, monkeypatch)
+    fleet.slow_spares = ["gpu2"]
+    fleet.before_training = lambda place: place.name == "gpu2" and marks.add(str(place), marks.REPEATED_UPLOAD)
+    assert fleet.launch() == 2
+    assert "gpu2 has repeated the upload of an earlier epoch" in fleet.said
+    assert newest_epoch(fleet.project, "model.pt") == EPOCHS
+
+
 def test_a_lost_machine_neither_delays_the_results_nor_hides_the_other_workers_output(tmp_path, monkeypatch):
     fleet = Fleet(tmp_path, monkeypatch)
     monkeypatch.setattr(controller, "LATE_WORKERS_S", math.inf)

@@ -50,6 +50,16 @@ def test_the_files_from_before_a_gap_are_kept_and_named(job, late, is_mirrored, 
     assert job.end(*["gpu2"] * finishes) == dict.fromkeys(NAMES, "later")
     assert job.files("others/gpu1") == ORIGINALS
     assert "others/gpu1, and a best checkpoint there may be better" in job.said
+    assert job.retrieval.is_incomplete == finishes, "a launch with a doubtful best.pt is no success"
+
+
+def test_the_newest_checkpoint_of_a_worker_with_a_gap_is_a_result(job, late):
+    late.mark(marks.MISSED_PAUSES)
+    late.save("later", "last.pt", "metrics.csv")
+    late.exit(0)
+    job.attach()
+    assert job.end("gpu2") == {"best.pt": "original", "last.pt": "later", "metrics.csv": "later"}
+    assert not job.retrieval.is_incomplete
 
 
 def test_a_worker_that_gets_a_gap_keeps_its_own_true_files_and_sends_no_false_ones(job, first):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
+import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -35,6 +36,7 @@ from anabranch.launch.ssh.room import NoRoomHere, Staging
 
 CLEANUP_TIMEOUT_S = 5.0
 
+_NEWEST = re.compile(r"(?<![a-z])(last|latest|final)(?![a-z])")  # Such a checkpoint is chosen by no result.
 _INCOMING = "incoming"  # in the launch's folder, with a folder for each worker
 
 
@@ -259,7 +261,9 @@ class Retrieval:
         is_complete = not held_back
         if marks.MISSED_PAUSES in found.marks:
             is_complete &= await self._fetch_earlier_files(holding, found)
-        self.is_incomplete = not is_complete
+        replaced_weights = filter(is_weights, arrivals.ArrivalRecord.read(self._launch.folder).before_gap)
+        # `ending.py` names them. Nobody can tell whether the earlier `best.pt` or the present one is the better.
+        self.is_incomplete = not is_complete or any(not _NEWEST.search(name) for name in replaced_weights)
         self.results_from = holding.folder
         replaced = self._launch.held("files") + self._launch.held("outside")
         # A script may save in a way that nobody sees. That matters only if its machine is about to be given up.

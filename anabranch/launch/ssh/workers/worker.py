@@ -74,7 +74,7 @@ class RemoteWorker:
         hosting: Hosting,
         slot: WorkerSlot,
         on_line: Callable[[RemoteWorker, str], None],
-        should_train: Callable[[Machine], Awaitable[bool]],
+        should_train: Callable[[Machine, WorkerSlot], Awaitable[bool]],
         count_workers: Callable[[], int],
         supply: Supply,
     ) -> None:
@@ -92,6 +92,7 @@ class RemoteWorker:
         self.has_trained = False  # It had its last job's result.
         self.is_lead = False  # Of the workers of an unchanged loop, its files count.
         self.has_missed_pauses = False  # It has evaluated or saved while it caught up.
+        self.has_repeated_upload = False  # It has ended after an upload of older weights than the job's.
         self.has_left_uploads = False  # It has relied on another worker for its last ones.
         self.notes: list[str] = []  # the messages about its files that it has printed
 
@@ -167,7 +168,7 @@ class RemoteWorker:
         connection = self.machine.connection_count
         start = None
         if not self.may_be_running:
-            if not await self._should_train(self.machine):
+            if not await self._should_train(self.machine, self.slot):
                 self.state = WorkerState.UNUSED
                 return ""
             start = await self._prepare_start()
@@ -239,6 +240,7 @@ class RemoteWorker:
         self.has_trained = marks.TRAINED in end.marks
         self.is_lead = marks.DECIDES in end.marks
         self.has_missed_pauses = marks.MISSED_PAUSES in end.marks
+        self.has_repeated_upload = marks.REPEATED_UPLOAD in end.marks
         self.has_left_uploads = not marks.LEFT_UPLOADS.isdisjoint(end.marks)
         if self.inputs.needs_outputs and not self._is_stopped:
             if marks.JOINED in end.marks:  # Its next start must get that job, even with --again.
