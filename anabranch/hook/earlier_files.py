@@ -1,8 +1,8 @@
 """Keeps the files of a script's earlier start out of its sight, from its restart until it has rejoined its job.
 
-A trainer that found its own outputs would take another path than the other workers: it might resume from them, refuse
-its output folder, or choose another one. `launch/ssh/remote/restart.py` therefore moves them to the folder `earlier`
-in the worker's own. Each file is in one of its two places however a process ends.
+A trainer or a loop with `share` that found its own outputs would take another path than the other workers: it might
+resume from them, refuse its output folder, or choose another one. `launch/ssh/remote/restart.py` therefore moves them
+to the folder `earlier` in the worker's own. Each file is in one of its two places however a process ends.
 
 This module needs only the standard library.
 """
@@ -34,13 +34,13 @@ _NUMBER = re.compile(rb"(?<![\w@/-])\d")
 _TRAINER = "trainer"  # This folder has a file for each job that the script has finished, named by their order.
 
 
-def note_trainer(own_folder: str, *, is_trainer: bool) -> None:
-    """Record whether the script needs none of its files to continue. A loop resumes from its own checkpoint."""
-    if is_trainer:
+def note_needs(own_folder: str, *, needs_own_files: bool) -> None:
+    """Record whether the script can continue only from its own checkpoint, as an unchanged loop does."""
+    if needs_own_files:
+        shutil.rmtree(Path(own_folder, _TRAINER), ignore_errors=True)
+    else:
         with suppress(OSError):
             Path(own_folder, _TRAINER).mkdir()
-    else:
-        shutil.rmtree(Path(own_folder, _TRAINER), ignore_errors=True)
 
 
 def note_finished_job(own_folder: str, index: int) -> None:
@@ -123,7 +123,7 @@ def _joined(earlier: bytes, later: bytes) -> bytes | None:
 def clear(own_folder: str) -> None:
     """Forget an earlier launch."""
     shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
-    note_trainer(own_folder, is_trainer=False)
+    note_needs(own_folder, needs_own_files=True)
 
 
 def _is_free(path: str, original_stamps: list[list[int]]) -> bool:

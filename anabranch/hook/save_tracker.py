@@ -21,7 +21,7 @@ from typing import Any
 from weakref import WeakSet
 
 from anabranch.hook import marks, timeline
-from anabranch.hook.machine_paths import is_weights
+from anabranch.hook.machine_paths import is_log, is_weights
 
 STEP_INTERVAL_S = 0.5  # Leaving a step out of the timeline only joins two saves.
 BACKGROUND_PAUSE_S = 2.0  # that a saving thread may make between two files
@@ -122,7 +122,9 @@ class SaveTracker:
         self._mark(is_saving=lacks_a_file or bool(self._writing_threads))
 
     def note_opened(self, name: str, file: Any) -> None:
-        """A thread may write a checkpoint while the training goes on."""
+        """A thread may write a checkpoint while the training goes on. A log from before the training will grow."""
+        if self._training_thread is None and is_log(name):
+            self.note_append(name)
         if is_weights(name) and self._is_in_background() and hasattr(file, "closed"):
             self._background_files.add(file)
 

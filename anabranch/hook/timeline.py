@@ -17,7 +17,7 @@ from typing import NamedTuple
 # Some of the marks of `marks.py` are events too.
 CREATED = "created"  # The script begins to write a new file with weights.
 OVERWROTE = "overwrote"  # It does so to an existing file.
-APPENDED = "appended"  # It has opened a file for appending.
+APPENDED = "appended"  # It has opened a file for appending, or a log before its training.
 TORN = "torn"  # Its last start has ended within a save.
 DOUBTFUL = "doubtful"  # From now on, it may write files with other weights than it would alone.
 WERE_FALSE = "were-false"  # That time is over, and it has done so.

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NoReturn, cast
 
+from anabranch.engines.history import own_folder
 from anabranch.engines.refusal import refuse
 from anabranch.engines.selection import join_job
 from anabranch.errors import UsageError
@@ -17,6 +18,7 @@ from anabranch.frontends.share_loop.accumulation import accelerate_steps, check_
 from anabranch.frontends.share_loop.data import LoopData
 from anabranch.frontends.share_loop.decisions import SharedDecisions
 from anabranch.frontends.share_loop.exits import ForStatement, consumer, fatal_errors
+from anabranch.frontends.share_loop.guards.own_counts import OwnCounts
 from anabranch.frontends.share_loop.guards.settings import SettingsGuard
 from anabranch.frontends.share_loop.guards.zipped import make_endless, partners
 from anabranch.frontends.share_loop.held_iterator import HeldIterator
@@ -33,6 +35,7 @@ from anabranch.frontends.share_loop.state.variables import LoopVariables
 from anabranch.frontends.share_loop.step import LoopStep
 from anabranch.frontends.share_loop.step_monitor import StepMonitor
 from anabranch.frontends.share_loop.step_selector import StepSelector
+from anabranch.hook import earlier_files
 from anabranch.hook.options import connected, launched, writes_for_its_machine
 from anabranch.identity.disclosure.keys import script_key
 from anabranch.identity.disclosure.references import References
@@ -74,6 +77,7 @@ class LaunchedLoop(Loop):
         super().__init__(setup)
         check_accelerate(setup.optimizers, setup.accumulation)
         self._variables = LoopVariables(setup, consumer(inspect.currentframe()))
+        self._own_counts = OwnCounts(self._variables)
         self._data = LoopData(setup)
         self._inventory = TensorInventory(setup, self._variables)
         plain_state(setup, self._inventory.holders())  # A `state` that cannot be sent fails before the worker joins.
@@ -88,6 +92,7 @@ class LaunchedLoop(Loop):
         self._passes = 0  # through the body of a step
         self._is_final_writer = False  # the value of `is_writer` after the loop
         script = script_of(setup, self._data.loader, divisible=divisible)
+        self._note_how_to_restart()
         session = join_job(None, setup.model, setup.optimizers, script, step=setup.start, **options)
         self._session = session
         if connected:
@@ -114,6 +119,7 @@ class LaunchedLoop(Loop):
         stack.enter_context(session.notice.watching())
         worker = new_worker(session, script, stack)
         self._worker = worker
+        worker.outlive_host(stack)
         stack.enter_context(training_draws(session.data_seed, own_data=script.own_data))
         self._data.begin()
         inventory = self._inventory
@@ -135,6 +141,11 @@ class LaunchedLoop(Loop):
         self._monitor = StepMonitor(
             setup, session, worker, schedules, settings, inventory, self._replica, self._after_optimizer_step, stack
         )
+
+    def _note_how_to_restart(self) -> None:
+        """Only the script's own checkpoint may have its averages and kept weights, which the host lacks."""
+        if own_folder():
+            earlier_files.note_needs(own_folder(), needs_own_files=bool(self._inventory.entries))
 
     @property
     def _lockstep(self) -> LoopReplica | None:
@@ -246,6 +257,7 @@ class LaunchedLoop(Loop):
                 )
             self._check_between_epochs()
             selector.record_epoch(epoch)
+            self._note_how_to_restart()
 
     def _check_between_epochs(self) -> None:
         if not self._worker.finished:
@@ -395,7 +407,8 @@ class LaunchedLoop(Loop):
         """Yield the step, with the rehearsals before and after it that examine the script."""
         yield from self._monitor.probes(step, size)
         yield step
-        if self._settings.wants_probe and step.number < self.total_steps - 1 and not self._worker.finished:
+        wants_probe = self._settings.wants_probe or self._own_counts.wants_probe
+        if wants_probe and step.number < self.total_steps - 1 and not self._worker.finished:
             yield replace(step, advances=False, is_rehearsal=True, micro_batches=min(2, size), repeats=True)
 
     def _next_step(self, stop: int, *, needed: bool) -> LoopStep | None:
@@ -454,10 +467,23 @@ class LaunchedLoop(Loop):
         self._selector.record_step(step)
         if self._passes.bit_count() == 1 or self._passes % INVENTORY_INTERVAL == 0:
             self._records.note_changes_of_steps(self.step)
+            self._note_how_to_restart()
+        self._check_own_counts(step)
         self._monitor.count()
         if self._lockstep is not None and not step.is_probe:
             self._await_end_of_lockstep()
             self._lockstep.end_step(step)
+
+    def _check_own_counts(self, step: LoopStep) -> None:
+        """In lockstep without an accumulation, a replica makes the same passes as the script alone."""
+        counts = self._own_counts
+        if step.repeats:
+            counts.after_repeat()
+        elif not (step.is_rehearsal or self._worker.script.own_data):
+            counts.after_step()
+        if counts.found and (self._lockstep is None or self._setup.accumulation > 1):
+            self._worker.note_counter(counts.found)
+            counts.found = ""
 
     # --- the end ------------------------------------------------------------------------------------------
 

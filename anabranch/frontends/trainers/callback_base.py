@@ -96,7 +96,7 @@ class CallbackBase:
             self.session = session
         else:
             if own_folder():
-                earlier_files.note_trainer(own_folder(), is_trainer=True)
+                earlier_files.note_needs(own_folder(), needs_own_files=False)
             session = join_job(self.url, model, optimizer, script, **options, step=script.start)
             self.session = session
         self._heeding.enter_context(session.notice.heeded())

@@ -98,7 +98,7 @@ class LoopMember:
         warn_of_a_shared_folder(self._parts.stack)
         note_lead(is_lead=False)
         if own_folder():
-            earlier_files.note_trainer(own_folder(), is_trainer=False)
+            earlier_files.note_needs(own_folder(), needs_own_files=True)
 
     def _attach_to_pauses(self, loop: LoopSetup) -> None:
         admitted = self._admitted

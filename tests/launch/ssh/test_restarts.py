@@ -29,7 +29,7 @@ def tree(worker):
 
 
 def join(worker, index=0):
-    earlier_files.note_trainer(worker.place, is_trainer=True)
+    earlier_files.note_needs(worker.place, needs_own_files=False)
     earlier_files.put_back_for_job(worker.place, index)
     worker.join()
 
@@ -115,7 +115,7 @@ def test_a_large_download_and_the_setup_commands_files_stay(worker):
 
 def test_a_loop_keeps_the_checkpoint_from_which_it_resumes(worker):
     train(worker)
-    earlier_files.note_trainer(worker.place, is_trainer=False)
+    earlier_files.note_needs(worker.place, needs_own_files=True)
     written = tree(worker)
     begin_afresh(worker)
     assert tree(worker) == written

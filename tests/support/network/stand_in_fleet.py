@@ -296,7 +296,7 @@ class Fleet:
             machine.installation = Installation("python")
 
         async def check_gpu(machine):
-            machine.gpu_problem = ""
+            machine.gpu_problems = {}
 
         async def has_folder(machine, name):
             await machine.ensure_ready(installs=False)
@@ -685,7 +685,7 @@ class Fleet:
         return {"status": 0}
 
     def _join(self, place: Path) -> None:
-        earlier_files.note_trainer(str(place), is_trainer=not self.is_unchanged_loop)
+        earlier_files.note_needs(str(place), needs_own_files=self.is_unchanged_loop)
         earlier_files.put_back_for_job(str(place), 0)
         marks.note_join(str(place))
 
