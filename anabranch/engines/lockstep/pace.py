@@ -10,6 +10,7 @@ from anabranch.queue.protocol.messages import Deal
 
 SAMPLES = 5
 MIN_SAMPLES = 3  # so that a median outvotes one slow step
+LONG_PART_S = 3.0  # No short disturbance distorts such a part, and waiting for two more would cost many seconds.
 FIRST_IDLE_STEPS = 8  # A worker without a part forgets its speed after so many steps, and then after twice as many.
 
 
@@ -51,8 +52,9 @@ class StepPace:
 
     def begin_part(self, deal: Deal) -> None:
         self._end_stretch()
-        if self._exchange_kind != (deal.replicas, deal.codec):
-            self._exchange_kind = deal.replicas, deal.codec
+        kind = deal.replicas, deal.codec, deal.parts  # With other parts, another worker waits for the last one.
+        if self._exchange_kind != kind:
+            self._exchange_kind = kind
             self._exchanges_s.clear()
 
     def end_part(self, examples: int) -> None:
@@ -91,5 +93,7 @@ class StepPace:
         # A GPU may need no longer for a larger piece. Beyond that, the machine has slowed down since.
         whole = max(speed, min(best, speed * size / self._examples))
         rest_s = median(self._rests_s or [0.0])
-        with_part = self._examples / (rest_s + self._examples / speed) if len(self._speeds) >= MIN_SAMPLES else 0.0
+        part_s = self._examples / speed
+        is_known = len(self._speeds) >= MIN_SAMPLES or (self._parts > 1 and part_s >= LONG_PART_S)
+        with_part = self._examples / (rest_s + part_s) if is_known else 0.0
         return with_part, self._batch / (rest_s + self._batch / whole)

@@ -20,12 +20,12 @@ def timed(monkeypatch):
     monkeypatch.setattr(pace, "time", clock)
     measured = pace.StepPace(8, 8)
 
-    def step(examples, part_s):
+    def step(examples, part_s, exchange_s=0.25):
         measured.await_deal()
-        measured.begin_part(Deal())
+        measured.begin_part(Deal(replicas=[1, 2], parts=[examples, 8 - examples]))
         clock.now += part_s
         measured.end_part(examples)
-        clock.now += 0.25
+        clock.now += exchange_s
         measured.end_exchange()
         clock.now += 1.0
 
@@ -40,6 +40,24 @@ def test_a_first_step_that_compiles_costs_a_worker_no_part(timed):
         step(4, 1.0)
     assert measured.speeds() == pytest.approx((4 / 2, 8 / 3))
     assert measured.exchange_s == pytest.approx(0.25)
+
+
+def test_a_long_part_shows_the_speed_at_once_unless_it_is_the_first(timed):
+    measured, step = timed
+    step(4, 100.0)
+    step(4, 7.0)
+    assert measured.speeds()[0] == pytest.approx(4 / 8)
+
+
+def test_the_wait_for_a_slower_worker_is_forgotten_once_the_parts_suit_the_speeds(timed):
+    measured, step = timed
+    for _ in range(5):
+        step(4, 1.0, exchange_s=4.0)
+    shown = []
+    for _ in range(3):
+        step(6, 1.5)
+        shown.append(measured.exchange_s)
+    assert shown == [0, 0, pytest.approx(0.25)]
 
 
 def test_a_small_part_that_wastes_the_gpu_does_not_lower_the_speed_alone(timed):

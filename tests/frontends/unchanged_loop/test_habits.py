@@ -34,7 +34,6 @@ DIVIDED = [
 ]
 REASONS = {
     "counter": "changes its own state in each call (`Model.calls`)",
-    "global_counter": "changes its own state in each call (`calls`)",
     "recurrent": "carries a recurrent state",
     "table": "keeps its outputs for each example",
     "penalties": "a list of penalties",
@@ -95,7 +94,7 @@ def test_steps_count_as_soon_as_they_are_attempted(machines, habits):
     "habit",
     [
         habit
-        if habit in ("global_counter", "ends_at_equal_loss no_loader long_steps")
+        if habit in ("counter", "ends_at_equal_loss no_loader long_steps")
         else pytest.param(habit, marks=pytest.mark.release)
         for habit in REASONS
     ],

@@ -32,7 +32,7 @@ RATE = 0.1
 OVERFLOWS = {"alone": (9,), "a": (9,), "b": (7, 8, 10)}  # among each machine's real backward passes
 
 habits = set(sys.argv[1:])
-script = SimpleNamespace(position=0, calls=0, passes=0, trained_s=0.0, is_swapped_out=False, penalties=[])
+script = SimpleNamespace(position=0, passes=0, trained_s=0.0, is_swapped_out=False, penalties=[])
 
 
 def note(**fields):
@@ -69,9 +69,7 @@ class Model(nn.Module):
         time.sleep(0.01)
         if "counter" in habits:
             self.calls.data += 1
-        if "global_counter" in habits:
-            script.calls += 1
-        features = self.first(inputs + (self.calls / 50).clamp(max=0.2) + min(0.2, script.calls / 50))
+        features = self.first(inputs + (self.calls / 50).clamp(max=0.2))
         features.register_hook(lambda _: vars(script).update(is_swapped_out=False))
         if "penalties" in habits:
             script.penalties.append(features.square().mean())
