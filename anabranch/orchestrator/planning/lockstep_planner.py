@@ -20,6 +20,7 @@ SLOW_LINK_S = 0.25  # A worker whose link needs longer for a 4-bit gradient may 
 ARRIVAL_S = 60.0  # and in a job's first minute until all that were started have come.
 SAME_TRIAL_S = 2.0  # Workers that report their links within this time have tried them at once.
 PATIENCE_S = 10.0  # A measured slowness must last so long, since other workers may still be starting.
+PATIENCE_STEPS = 6  # The change to local steps is for good, so it also waits until medians have outvoted a slow step.
 RETRY_S = 3000.0  # Spares are judged anew after this time, which then doubles.
 
 
@@ -36,6 +37,7 @@ class LockstepPlanner:
         self._began_at = now
         self._planned_at = now
         self._fit_at = now  # when lockstep was last fast enough
+        self._fit_at_step = record.deal.step
         self._kept_at = now  # when all present replicas were last wanted
         self._retry_s = RETRY_S
 
@@ -46,7 +48,7 @@ class LockstepPlanner:
         replicas = situation.workers.keys() & set(self.record.deal.replicas)
         untried = tuple(n for n, worker in situation.workers.items() if worker.shares_host_link and n not in replicas)
         if not speeds or not replicas:
-            self._fit_at = now
+            self._note_fit(now)
             self._kept_at = now
             return Planned(JobPlan(spares=() if self._is_cheap_to_try(situation, untried, now) else untried))
         exchange = self._exchange(situation)
@@ -70,6 +72,10 @@ class LockstepPlanner:
         if not retired or plan.local_because:
             return Planned(plan)
         return Planned(plan, (reasons.of_lockstep_spares(self._state, retired),))
+
+    def _note_fit(self, now: float) -> None:
+        self._fit_at = now
+        self._fit_at_step = self.record.deal.step
 
     def _is_cheap_to_try(self, situation: Situation, untried: tuple[int, ...], now: float) -> bool:
         """Whether the first step has already lasted as long as an exchange with these workers would."""
@@ -132,14 +138,15 @@ class LockstepPlanner:
         """
         local = lockstep.faster_local_plan(situation, best) if self._state.spec.job.method == "auto" else None
         if local is None:
-            self._fit_at = now
+            self._note_fit(now)
             return ""
         hoped = lockstep.best_forecast(situation, replace(exchange, overhead_s=0.0, snapshot_s=0.0))
         hoped = replace(hoped, seconds=hoped.seconds | {"division": 0.0})
         if self._expects_workers(situation, now):
-            self._fit_at = now
+            self._note_fit(now)
         has_slow_link = any(worker.shares_host_link for worker in situation.workers.values())
         is_certain = has_slow_link and lockstep.faster_local_plan(situation, hoped) is not None
-        if not is_certain and now - self._fit_at < PATIENCE_S:
+        has_lasted = now - self._fit_at >= PATIENCE_S and self.record.deal.step - self._fit_at_step >= PATIENCE_STEPS
+        if not (is_certain or has_lasted):
             return ""
         return f"lockstep would take {brief(best.batch_s / local.batch_s)} times as long"

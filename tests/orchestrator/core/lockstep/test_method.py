@@ -62,6 +62,19 @@ def test_neither_the_workers_shared_trials_nor_the_order_of_their_arrival_end_lo
     assert fleet.deal.parts == [2, 2, 2, 2]
 
 
+@pytest.mark.parametrize(("slow_steps", "falls_back"), [(3, False), (10, True)])
+def test_a_few_slow_steps_do_not_end_lockstep_however_long_a_step_takes(slow_steps, falls_back):
+    fleet = LockstepFleet(steps=150, elements=20_000_000, exchange_s=0.3)
+    for name, speed in zip("abc", (1, 0.6, 0.3), strict=True):
+        fleet.add(name, item_s=1.75 / speed, upload_rate=1000 * MBIT)
+    fleet.reach(10)
+    fleet.exchange_s = 3.0
+    fleet.until(lambda: fleet.has_local_steps or fleet.deal.step >= 10 + slow_steps)
+    fleet.exchange_s = 0.3
+    fleet.until(lambda: fleet.has_local_steps or fleet.deal.step >= 30)
+    assert fleet.has_local_steps == falls_back
+
+
 @pytest.mark.parametrize(("mbit", "replicas"), [(500, 4), (10, 1)])
 def test_workers_join_a_first_step_that_takes_longer_than_their_exchange(mbit, replicas):
     fleet = adapter_on_four(mbit, reports_speeds=False)
