@@ -127,6 +127,10 @@ class HostClient:
         """Tell the host from now on if the script needs its own steps."""
         self._recipe_check = RecipeCheck(self._controls, model, optimizers)
 
+    def take_discarded_load(self) -> bool:
+        """Whether weights that the script had loaded were discarded since the last call."""
+        return self._controls.weight_checks.take_discarded_load()
+
     def keep_local_steps(self, reason: str) -> None:
         """Ask for those from now on, so that no new or restored host begins lockstep again."""
         feed = self.chooser.feed

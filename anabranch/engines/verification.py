@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.engines.facts import JobFacts
+from anabranch.engines.refusal import refuse
 from anabranch.engines.selection import JobChoice
 from anabranch.errors import DatasetMismatch, MalformedMessage, UsageError
 from anabranch.hook.options import launched
@@ -65,7 +66,7 @@ def check_joined(
 
 
 def check_order(facts: JobFacts, order: BatchOrder, seed: int) -> None:
-    """Warn if a sampler with state of its own begins with another order than the first worker's."""
+    """Stop a worker if a sampler with state of its own begins with another order than the first worker's."""
     described = order.held_order(seed)
     if not described:
         return
@@ -73,10 +74,10 @@ def check_order(facts: JobFacts, order: BatchOrder, seed: int) -> None:
     ours = sealed_description(key, described)
     first = facts.agree(f"order {key.id}", ours)
     if any(first.get(name, value) != value for name, value in ours.items()):
-        log.warning(
-            "the order of the sampler %s cannot be reproduced, so an epoch repeats some examples and omits others. "
-            "Seed it, or let it draw from torch's generator or from one that it keeps as an attribute",
-            order.name,
+        refuse(
+            f"the order of the sampler {order.name} cannot be reproduced, so with this worker an epoch would repeat "
+            "some examples and omit others. Seed it, or let it draw from torch's generator or from one that it keeps "
+            "as an attribute"
         )
 
 

@@ -21,10 +21,13 @@ from anabranch.engines.job_worker.part_tokens import PartTokens
 from anabranch.engines.job_worker.progress import EpochPosition, JobProgress
 from anabranch.engines.job_worker.rank_zero import RankZero
 from anabranch.engines.job_worker.result import JobResult
+from anabranch.engines.job_worker.trained_parameters import TrainedParameters
 from anabranch.engines.optimizer import warm_start
 from anabranch.engines.optimizer.scalers import HiddenScalers
 from anabranch.engines.optimizer.scaling import shortened_warmup
 from anabranch.engines.optimizer.step import WHOLE, BatchPart, OptimizerStep
+from anabranch.engines.refusal import refuse
+from anabranch.engines.remedies import how_to_set
 from anabranch.engines.selection import may_precede_launch, note_finish
 from anabranch.engines.tracked_worker import TrackedWorker
 from anabranch.hook.brief import brief_run
@@ -126,6 +129,10 @@ class JobWorker:
             rank_zero.client.invariances = self.optimizer_step.try_invariance()
         if rank_zero.client is not None and script.strict and not script.own_data:  # Every site must train.
             rank_zero.client.check_recipe(session._model, session._optimizers)
+        self._parameters: TrainedParameters | None = None
+        if script.strict and not script.own_data:  # A site may keep layers of its own.
+            self._parameters = TrainedParameters(session._model, self.optimizer_step, self.synchronized_names())
+        self._own_steps = 0
         self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
         if not self.complete and (counter := admission.find_counter()):
             self._memory_guard.note_counter(counter, is_first_step=self.step == script.start)
@@ -234,6 +241,12 @@ class JobWorker:
     def _next_turn(self, client: HostClient) -> Turn:
         if self._admission.rates is not None:
             self._admission.rates.check()
+        # Before its first step, a late worker's callbacks may load what the job has long passed.
+        if client.take_discarded_load() and self.script.strict and self._own_steps > 1:
+            refuse(
+                "the script has replaced its weights between two steps, which local steps cannot follow. Start a new "
+                f"training after the change, or keep the job in lockstep: {how_to_set('job.method', 'lockstep')}"
+            )
         if self.optimizer_step.whole_step_reason:
             self.keep_steps_whole(self.optimizer_step.whole_step_reason)
         is_stream = isinstance(self._source, StreamSource)
@@ -321,6 +334,9 @@ class JobWorker:
             self.repeats -= 1
             return [[]]
         self._memory_guard.end_step()
+        if self._parameters is not None:
+            self._parameters.check()
+        self._own_steps += 1
         self.repeats = min(self._admission.steps_per_generation, self.total_steps - step) - 1
         if self._stage is _StepReservationStage.RESERVED:
             self._stage = _StepReservationStage.UNRESERVED

@@ -262,7 +262,7 @@ class LaunchedLoop(Loop):
     def _check_between_epochs(self) -> None:
         if not self._worker.finished:
             self._monitor.weights.check_between_epochs(self.step)
-            self._monitor.optimizers.check_parameters()
+            self._monitor.optimizers.parameters.check()
 
     def _own_steps(self) -> Iterator[int]:
         self._schedules.find(self._variables.find(), self._selector.passed)

@@ -234,7 +234,7 @@ class StepMonitor:
                 self._schedules.check(step)
             has_changed_parameters = self._settings.end(step)
             if has_changed_parameters:
-                self.optimizers.check_parameters()
+                self.optimizers.parameters.check()
         else:
             self._idle_steps += 1
             self._check_idle_step()

@@ -28,6 +28,7 @@ class WeightChecks:
     _unsynchronized: Watch | None = field(default=None, init=False)
     _loaded: LoadedWeights | None = field(default=None, init=False)
     _writes: OwnWrites | None = field(default=None, init=False)
+    _has_discarded_load: bool = field(default=False, init=False)
 
     def begin(self) -> None:
         self._stop_watching_loads()
@@ -60,7 +61,14 @@ class WeightChecks:
         )
         with local.store.distrusted():
             local.companion.adopted(self.membership.incarnation().learner.recover())
+        self._has_discarded_load = True
         self.after_adoption()
+
+    def take_discarded_load(self) -> bool:
+        """Whether weights that the script had loaded were discarded since the last call."""
+        has_discarded = self._has_discarded_load
+        self._has_discarded_load = False
+        return has_discarded
 
     def accept_small_writes(self) -> None:
         if self._loaded is not None:

@@ -267,6 +267,42 @@ async def test_a_worker_that_left_an_epoch_later_than_the_job_is_not_stopped_for
     assert steps == compared
 
 
+def unfreeze(module):
+    module.backbone.requires_grad_(True)
+
+
+def load_other_weights(module):
+    with torch.no_grad():
+        module.net.weight.fill_(5.0)
+
+
+@pytest.mark.parametrize(
+    ("change", "also_sync", "problem"),
+    [
+        (unfreeze, "", "begun to train `backbone`, which the run does not synchronize"),
+        (unfreeze, "backbone", ""),
+        (load_other_weights, "", "replaced its weights between two steps"),
+    ],
+)
+async def test_local_steps_stop_a_script_whose_change_of_its_model_they_cannot_follow(
+    run_url, run_name, tmp_path, monkeypatch, change, also_sync, problem
+):
+    class Changing(Module):
+        def on_train_epoch_start(self):
+            if self.current_epoch == 1:
+                change(self)
+
+    module = Changing()
+    module.backbone = torch.nn.Parameter(torch.zeros(5_000_000), requires_grad=False)  # A smaller one is sent anyway.
+    monkeypatch.setenv("ANABRANCH_ALSO_SYNC", also_sync)
+    data = torch.utils.data.DataLoader([torch.ones(2)] * 4)
+    async with bench(run_url, spec_of(run_name, job={"method": "local"})) as run:
+        stops = pytest.raises(UsageError, match=problem) if problem else nullcontext()
+        with stops, AnabranchCallback(run.url, share_job=True) as callback:
+            await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=2).fit, module, data)
+    assert problem or module.global_step == 8
+
+
 class Rows(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter([torch.ones(2)] * 6)

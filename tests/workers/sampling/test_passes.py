@@ -10,6 +10,7 @@ import torch
 from torch.utils.data import DataLoader, RandomSampler, Sampler
 
 from anabranch.engines.verification import check_order
+from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import JobRecipe
 from anabranch.workers.sampling import passes
 from anabranch.workers.sampling.order import BatchOrder, is_stream
@@ -135,14 +136,13 @@ def test_a_shuffled_list_stays_the_scripts_and_its_change_applies_at_once():
     assert set(epoch_of(order, 1)) == {0, 1}
 
 
-def test_a_worker_warns_if_its_samplers_own_state_gives_another_order(caplog):
+def test_a_worker_stops_if_its_samplers_own_state_gives_another_order():
     stored = {}
     facts = SimpleNamespace(agree=stored.setdefault)
     for seed in (1, 1):
         check_order(facts, order_of(InAClosure(seed)), RECIPE.seed)
-    assert not caplog.records
-    check_order(facts, order_of(InAClosure(2)), RECIPE.seed)
-    assert "InAClosure cannot be reproduced" in caplog.text
+    with pytest.raises(UsageError, match="InAClosure cannot be reproduced"):
+        check_order(facts, order_of(InAClosure(2)), RECIPE.seed)
 
 
 class Watched(RandomSampler):

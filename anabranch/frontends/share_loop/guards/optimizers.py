@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from anabranch.engines.job_worker.trained_parameters import TrainedParameters
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.engines.refusal import refuse
 from anabranch.frontends.share_loop.guards.script_line import script_line
 from anabranch.frontends.share_loop.step import LoopStep
-from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
 
 
 class OptimizerGuard:
@@ -24,17 +24,9 @@ class OptimizerGuard:
         self, model: torch.nn.Module, worker: JobWorker, step: Callable[[], LoopStep | None], stack: ExitStack
     ) -> None:
         """`step` returns the step whose body is running."""
-        self._model = unwrapped(model)
         self._ours = worker.optimizer_step
         self._step = step
-        reshard(model)
-        named = self._model.named_parameters()
-        names = worker.synchronized_names()
-        synchronized: list[Any] = [
-            parameter for name, parameter in named if parameter.requires_grad or plain_name(name) in names
-        ]
-        synchronized += [parameter for parameter in self._ours.parameters() if parameter.requires_grad]
-        self._synchronized = {id(parameter): parameter for parameter in synchronized}
+        self.parameters = TrainedParameters(model, self._ours, worker.synchronized_names())
         self._first_steps: weakref.WeakKeyDictionary[Any, LoopStep] = weakref.WeakKeyDictionary()
         self._made = 0
         stack.enter_context(register_optimizer_step_pre_hook(self._before_step))
@@ -52,7 +44,7 @@ class OptimizerGuard:
             return  # One optimizer wraps the other.
         step = self._step()
         groups = optimizer.param_groups
-        trains_model = any(id(parameter) in self._synchronized for group in groups for parameter in group["params"])
+        trains_model = any(parameter in self.parameters for group in groups for parameter in group["params"])
         # An optimizer that lives for one step or evaluation, as for an adversarial example, leaves nothing behind.
         lasts = step is not None and not step.is_marked and self._first_steps.setdefault(optimizer, step) is not step
         if trains_model or lasts:
@@ -61,15 +53,3 @@ class OptimizerGuard:
                 "share the optimizer that the loop steps, or a list of all of them, and one module with all that "
                 "they train, such as a torch.nn.ModuleList. For a new optimizer, call share again as another stage"
             )
-
-    def check_parameters(self) -> None:
-        """Call this after the script may have unfrozen, added or replaced some."""
-        for parameter in self._ours.parameters():
-            if parameter.requires_grad and parameter.numel() and id(parameter) not in self._synchronized:
-                names = (f"`{name}`" for name, other in self._model.named_parameters() if other is parameter)
-                refuse(
-                    f"the script has begun to train {next(names, 'a new parameter')}, which the run does not "
-                    "synchronize. Create all layers before share, and name those that are unfrozen later with "
-                    "also_sync="
-                )
-                return
