@@ -10,6 +10,7 @@ from torch import nn
 
 from anabranch.frontends.unchanged_loop.evidence import module_checks
 from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
+from anabranch.inspection import captured_values
 from anabranch.workers.model.devices import Memory
 from tests.support.training.turn_taker import BATCH, TURNS, Counted, TurnTaker
 
@@ -260,3 +261,29 @@ def test_a_repetition_fills_an_argument_as_the_call_did(reads_its_own):
         worker = TurnTaker(stack, Filling(nn.Linear(4, 4)))
         worker.run(body, TURNS)
     assert (worker.model.calls, worker.evidence.obstacle) == (sum(TURNS), None)
+
+
+outer = {"calls": 0}
+
+
+class WarmUp(nn.Module):
+    def __init__(self, weight):
+        super().__init__()
+        self.weight_of_count = weight
+
+    def forward(self, inputs):
+        outer["calls"] += 1
+        return inputs * (1 + self.weight_of_count * min(1, outer["calls"] / 1000))
+
+
+@pytest.mark.parametrize(("weight", "obstacle"), [(1, Obstacle.CHANGING_MODULE), (0, None)])
+def test_a_count_outside_the_modules_is_a_state_if_the_outputs_follow_it(monkeypatch, weight, obstacle):
+    monkeypatch.setattr(captured_values, "is_project", lambda file: file == __file__)
+    monkeypatch.setattr(captured_values, "_is_own_module", lambda name: name == __name__)
+    monkeypatch.setitem(outer, "calls", 0)
+    model = nn.Sequential(nn.Linear(4, 4), WarmUp(weight))
+    with ExitStack() as stack:
+        worker = TurnTaker(stack, model)
+        worker.run(lambda model: model(worker.data[0]).sum().backward(), TURNS)
+    assert worker.evidence.obstacle is obstacle
+    assert obstacle or outer["calls"] == sum(TURNS), "the trial has left no trace"
