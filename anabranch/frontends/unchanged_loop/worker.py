@@ -174,6 +174,7 @@ class LoopWorker:
             return
         self.parts.accounts.after_backward()
         may_be_repeated = self._turns.needs_record or not self.parts.examination.is_complete
+        may_be_repeated &= not self._lockstep.has_weightless_batch
         self.parts.passes.end(backward, batch, may_be_repeated=may_be_repeated, has_stepped=has_stepped)
         self._turns.after_backward()
         self.member.after_backward(batch)

@@ -80,7 +80,7 @@ def test_harmless_habits_are_divided(machines, seed):
     habits = {habit for habit in DIVIDED if draw.random() < 0.35}
     if "steps_in_hooks" in habits:
         habits.discard("scaler")
-    if "no_loader" in habits:
+    if habits & {"no_loader", "latents"}:  # Outputs that are collected beside other data leave the job to one worker.
         habits.discard("kept_outputs")
     assert sum(compare(machines, sorted(habits))) < 1.3 * BATCHES, machines.logs()
 

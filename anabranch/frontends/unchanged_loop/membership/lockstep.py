@@ -192,8 +192,8 @@ class LoopLockstep:
 
     def before_backward(self, backward: BackwardPass, batch: TrackedBatch, *, is_first: bool) -> float:
         """Return the factor on the loss. The pass `is_first` of its batch."""
-        if self._task is None:
-            return 0.0 if self._step else 1.0
+        if self._task is None:  # No optimizer applies this gradient, but the script may log or divide by its norm.
+            return float(batch.is_own or not self._step)
         if not self._batches:
             self._weights = [0.0] * self._recipe.accumulation
             self._gradients.begin(self._weights, lambda: None, shows_loss=self.dealer.divides_batches)
@@ -208,6 +208,11 @@ class LoopLockstep:
                 self._weights[len(self._batches) :] = [0.0]
             self._gradients.begin_batch()
         return self._gradients.before_backward(backward)
+
+    @property
+    def has_weightless_batch(self) -> bool:
+        """Whether the latest batch counts for nothing in the sum, so that even its real passes give zeros."""
+        return self.is_active and bool(self._batches) and not self._items[-1]
 
     def _items_of(self, batch: TrackedBatch) -> int:
         """A slice belongs to the data that the script has got, even if its turn was decided apart from that."""
