@@ -24,7 +24,9 @@ class TrainedParameters:
         self._model = unwrapped(model)
         self._optimizer_step = optimizer_step
         named = self._model.named_parameters()
-        parameters = [parameter for name, parameter in named if parameter.requires_grad or plain_name(name) in names]
+        parameters: list[torch.Tensor] = [
+            one for name, one in named if one.requires_grad or plain_name(name) in names
+        ]
         parameters += [parameter for parameter in optimizer_step.parameters() if parameter.requires_grad]
         self._by_id = {id(parameter): parameter for parameter in parameters}
 

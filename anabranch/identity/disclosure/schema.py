@@ -101,7 +101,7 @@ FACTS: dict[str, Content] = {
     r"run \d+ in (W&B|MLflow)( without worker \d+)?": "own",  # its id (`hook/trackers/runs.py`)
     r"name of worker \d+": "own",  # `unchanged_loop/past/exchange.py`
     "reason for whole batches|kind of loss is confirmed": "numbers",  # `unchanged_loop/slicing/slice_check.py`
-    "checksum of the last weights": "numbers",  # `unchanged_loop/membership/ending.py`
+    "checksum of the last weights|number of saves": "numbers",  # `unchanged_loop/membership/ending.py`
     r"(rates|skipped steps) at batch \d+": "numbers",  # of the lead worker (`engines/optimizer/rate_checks.py`)
 }
 _EVENTS = frozenset({"on_log", "on_evaluate", "result"})  # of the `Trainer`, which come with its metrics

@@ -108,6 +108,8 @@ def true_reasons(scenario, name):
     reasons = []
     if "best_by_training_loss" in patterns and scenario.loss:
         reasons.append("this worker's slices have grown")
+    if "best_by_training_loss" in patterns:
+        reasons.append("only the lead worker has the right checkpoint")
     if name == "b" and scenario.schedule in ("late", "slow"):  # The other worker has the result.
         reasons += ["the job continues", "the lead worker has ended the job", "comes too late"]
     return reasons

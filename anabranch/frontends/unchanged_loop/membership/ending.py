@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NoReturn
 
+from anabranch._util.values import count_text
 from anabranch.engines.departure import LEAVES_AS_ASKED, UNFINISHED
 from anabranch.engines.refusal import SKIP_VARIABLE, skips_guards
 from anabranch.engines.selection import note_finish
@@ -28,7 +29,8 @@ ASK_AGAIN_S = 3.0
 MAX_FINAL_LAG = 8  # A worker still makes so many batches after the job has ended.
 _LAST_POSITION_FACT = "last step"
 _LAST_WEIGHTS_FACT = "checksum of the last weights"
-LEAD_FACTS = (_LAST_POSITION_FACT, _LAST_WEIGHTS_FACT)
+_SAVES_FACT = "number of saves"
+LEAD_FACTS = (_LAST_POSITION_FACT, _LAST_WEIGHTS_FACT, _SAVES_FACT)
 
 
 class JobEnding:
@@ -84,18 +86,20 @@ class JobEnding:
         is_at_repetition: bool,
         may_start_in_lockstep: bool,
         problem_of_files: str,
+        saves: int,
     ) -> None:
         """Wait for the job's end, after the script has made its last step and its work is merged.
 
         `move_to` reports a later position, at which another worker has made the same steps. A script that
         `may_start_in_lockstep` goes on to another job, so only its own values can have ended this one early.
+        `saves` counts the files that it has saved.
 
         Raises:
             SystemExit: The job does not end here, or the script's files are not its result.
         """
         checksum = self._pauses.checksum()
         workers = 1 + len(self._link.status.others)
-        doubt = self._await_end(move_to, checksum, is_at_repetition=is_at_repetition)
+        doubt = self._await_end(move_to, checksum, saves, is_at_repetition=is_at_repetition)
         position = self._course.furthest_equal_position()
         if may_start_in_lockstep and self._link.status.stage == "training" and self._course.is_outlasted():
             self._course.ask_to_start_again(Obstacle.OWN_STEPS)
@@ -106,6 +110,7 @@ class JobEnding:
         if problem:
             self.leave_other_course(problem, contribute=False)
         note_lead(is_lead=self._link.status.is_lead)
+        problem_of_files = problem_of_files or self._problem_of_saves(saves)
         if problem_of_files and not skips_guards():
             show(f"{problem_of_files}. To accept such a checkpoint, set {SKIP_VARIABLE}=1")
             self.leave("its last checkpoint may be outdated, but the host has the final model", contribute=False)
@@ -116,7 +121,18 @@ class JobEnding:
         note_finish()
         note_unfinished(is_unfinished=False)
 
-    def _await_end(self, move_to: Callable[[int], None], checksum: int, *, is_at_repetition: bool) -> str:
+    def _problem_of_saves(self, saves: int) -> str:
+        """A spare's training loss stands still, so a script that saves whenever that falls leaves out some saves."""
+        of_lead = self._facts.known(_SAVES_FACT) or 0
+        if not self._catch_up.missed_batches or self._catch_up.has_gap or not 0 < saves < of_lead:
+            return ""
+        return (
+            f"this worker was a spare, and its script has saved {count_text(saves, 'file')}, whereas the lead "
+            f"worker's has saved {of_lead:,}. If it saves by its training loss, only the lead worker has the right "
+            "checkpoint"
+        )
+
+    def _await_end(self, move_to: Callable[[int], None], checksum: int, saves: int, *, is_at_repetition: bool) -> str:
         """Wait until the job ends or passes this script. Return any doubt for which the lead worker must not end it.
 
         Any other worker waits for the lead worker, because it takes over if that one fails.
@@ -138,6 +154,7 @@ class JobEnding:
             doubt = self._doubt(is_at_repetition=is_at_repetition)
             if not doubt and course.have_all_ended() and time.monotonic() - asked_at > ASK_AGAIN_S:
                 self._facts.propose(_LAST_WEIGHTS_FACT, checksum)
+                self._facts.propose(_SAVES_FACT, saves)
                 self._facts.agree(_LAST_POSITION_FACT, position)
                 link.ask_to_end()
                 asked_at = time.monotonic()

@@ -54,6 +54,11 @@ class SaveHistory:
             if self._position not in positions[-1:]:
                 positions.append(self._position)
 
+    @property
+    def count(self) -> int:
+        """How often the script has saved a file."""
+        return sum(len(positions) for name, positions in self._saves.items() if name != ANY_FILE)
+
     def problem(self) -> str:
         """Say which save the script may have left out because of its slices, or return ""."""
         for name, positions in sorted(self._saves.items(), reverse=True):
