@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import CellType
@@ -75,7 +75,7 @@ def _assign_tensor(assign: Callable[[Any], object], like: torch.Tensor, number: 
 
 def changes(before: Numbers, after: Numbers) -> dict[tuple[int, object], float]:
     """Return by how much each number has changed, if it has."""
-    differences = {place: after[place].value - before[place].value for place in before.keys() & after.keys()}
+    differences = {place: after[place].value - before[place].value for place in before if place in after}
     return {
         place: difference for place, difference in differences.items() if difference and math.isfinite(difference)
     }
@@ -87,10 +87,9 @@ def counter_in(model: torch.nn.Module, call: Callable[[], Any], captured: Captur
         return ""
     trial = _CounterTrial(model, call, captured)
     try:
-        usual, far_values = trial.find_counters()
-        if far_values and trial.differs(usual, far_values):
-            alone = (place for place, value in far_values.items() if trial.differs(usual, {place: value}))
-            name = numbers_in(captured)[next(alone, next(iter(far_values)))].name
+        usual, counters = trial.find_counters()
+        if counters and trial.differs(usual, counters):
+            name = next((one for one in counters if trial.differs(usual, [one])), counters[0]).name
             return f"`{name}`" if name else "a variable"
     except (Exception, HasOutput) as error:  # The script's own code may raise anything.
         log.debug("cannot try the counters of the loss: %r", error)
@@ -104,23 +103,25 @@ class _CounterTrial(NamedTuple):
     call: Callable[[], Any]
     captured: CapturedValues
 
-    def find_counters(self) -> tuple[list[float], dict[tuple[int, object], float]]:
-        """Return the usual result, and a far value for each number that two calls change, unlike a cache."""
+    def find_counters(self) -> tuple[list[float], list[_Number]]:
+        """Return the usual result, and each number that a second call changes, with a value far ahead.
+
+        The first call may fill a cache, or give an object its own copy of a class's attribute.
+        """
         with without_compilation(), training_without_dropout(self.model), without_trace(self.captured):
             before = numbers_in(self.captured)
             usual = _summary(self.call())
             after = numbers_in(self.captured)
-            steps = changes(before, after)
-            if steps:
-                self.call()
-                steps = {place: steps[place] for place in changes(after, numbers_in(self.captured)) if place in steps}
-        return usual, {place: before[place].value + CALLS_AHEAD * step for place, step in steps.items()}
+            if after.keys() == before.keys() and not changes(before, after):
+                return usual, []
+            self.call()
+            steps = changes(after, numbers_in(self.captured))
+        return usual, [after[at]._replace(value=after[at].value + CALLS_AHEAD * step) for at, step in steps.items()]
 
-    def differs(self, usual: list[float], moved: Mapping[tuple[int, object], float]) -> bool:
+    def differs(self, usual: list[float], moved: list[_Number]) -> bool:
         with without_compilation(), training_without_dropout(self.model), without_trace(self.captured):
-            numbers = numbers_in(self.captured)
-            for place, value in moved.items():
-                numbers[place].assign(value)
+            for number in moved:
+                number.assign(number.value)
             try:
                 result = _summary(self.call())
             except LookupError:  # The counter selects an entry of a schedule.

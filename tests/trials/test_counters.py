@@ -25,10 +25,10 @@ PENALTIES = {
 
 class Counting(torch.nn.Linear):
     shared_calls = 0
+    calls = 0  # The first call gives the object its own.
 
     def __init__(self):
         super().__init__(4, 1)
-        self.calls = 0
         self.constant = 0.5
         self.cached_rows = 0
         self.last_loss = 0.0
