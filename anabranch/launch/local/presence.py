@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import secrets
 import socket
 import threading
 import time
@@ -59,7 +58,7 @@ def program_cpu_s(launcher: int) -> float | None:
     """Return the processor time of a process's descendants, or None where it is unknown."""
     if not IS_LINUX:  # Elsewhere, the time of ended children is missing.
         return None
-    return sum(process.cpu_s or 0.0 for process in process_family.find(secrets.token_hex(), launcher).values())
+    return sum(process.cpu_s or 0.0 for process in process_family.descendants(launcher).values())
 
 
 @contextmanager

@@ -80,6 +80,17 @@ def find(mark: str, parent: int | None = None) -> Family:
     return family
 
 
+def descendants(parent: int) -> Family:
+    """Like `find`, but several times cheaper, because it reads no environment."""
+    family = Family()
+    with suppress(psutil.Error):
+        for process in psutil.Process(parent).children(recursive=True):
+            with suppress(psutil.Error):
+                if found := _described(process, process.ppid(), marked=False):
+                    family[found.pid] = found
+    return family
+
+
 def guard_command() -> list[str]:
     """Return the command that runs this file as the guard, isolated from the user's packages and start-up hooks."""
     code = "import runpy, sys; sys.path.append(sys.argv[1]); runpy.run_path(sys.argv[2], run_name='__main__')"

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 
 from anabranch._util.system import IS_LINUX, signals
@@ -92,7 +93,7 @@ class _Supervisor:
         """Return the exit status. `received` fills with the launcher's signals."""
         relay = self._relay
         while True:
-            if must_end(self._family):
+            if must_end(partial(process_family.descendants, os.getpid())):
                 family = self._family()
                 send(family, signal.SIGSTOP)  # Otherwise a shell may start its next command.
                 send(family, signal.SIGKILL)
