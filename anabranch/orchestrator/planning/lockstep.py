@@ -20,6 +20,9 @@ from anabranch.orchestrator.planning.situation import MARGIN, DivisionMode, Situ
 
 MAX_SLOWDOWN = 1.25  # The script's own model is worth so many times the time of the best local plan.
 MAX_UNDIVIDED_SLOWDOWN = 1.05  # If one worker trains in either case, lockstep only keeps the others up to date.
+# The forecast of local steps lacks costs that only they can measure, while that of lockstep has the measured ones.
+# No launch with local steps has reached more than 93 % of its workers' summed speed (docs/design/speed.md).
+BEST_LOCAL_EFFICIENCY = 0.95
 NOTICEABLE_S = 30.0  # A launch needs about so long to start, so a smaller saving is no reason for any change.
 
 
@@ -133,8 +136,11 @@ def best_forecast(
 def faster_local_plan(situation: Situation, lockstep: LockstepForecast) -> PlanForecast | None:
     """Return the best plan with local steps, if lockstep is too slow beside it."""
     local = search.best_plan(situation)
+    if local is None:
+        return None
+    local_s = local.batch_s
+    if len(local.candidate.shares) > 1:
+        local_s = max(local_s, local.seconds["training"] / BEST_LOCAL_EFFICIENCY)
     is_undivided = sum(map(bool, lockstep.parts.values())) == 1 < len(lockstep.parts)
     slowdown = MAX_UNDIVIDED_SLOWDOWN if situation.job.against_local_steps and is_undivided else MAX_SLOWDOWN
-    if local is not None and is_worth_a_change(situation, lockstep.batch_s, local.batch_s, slowdown):
-        return local
-    return None
+    return local if is_worth_a_change(situation, lockstep.batch_s, local_s, slowdown) else None
