@@ -1,4 +1,4 @@
-"""Takes a running trainer to a new host, whenever `launch --on` loses or gives back the machine of the former one.
+"""Takes a running trainer or `share` loop to a new host, when `launch --on` loses or gives back the former one.
 
 The script keeps its optimizer and its history. The new host gets the job in one of two ways:
 
