@@ -177,12 +177,6 @@ class _Comparison:
             yield "the installed libraries are not those of JOB"
         if _are_known_to_differ(ours.micro_batch, theirs.micro_batch):
             yield _contrast("the micro-batch", f"{ours.micro_batch:,}", f"{theirs.micro_batch:,}")
-        if self._is_unseeded:
-            yield "the initial weights are another random draw than those of JOB"
-        for name, pair in other_inputs(ours, theirs).items():
-            role = self._role(*pair)
-            if role in ("value", "file") or (role == "machine" and "an argument" in name):
-                yield _contrast(name, "", "")
 
     def _of_stage(self) -> Iterator[ScriptDifference]:
         """A machine that skips the folds whose results exist comes to the same training as another stage."""

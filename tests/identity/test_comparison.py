@@ -54,7 +54,7 @@ def test_the_options_of_a_loss_count_and_those_of_a_machine_do_not():
 def test_no_unseeded_initialization_is_taken_for_another_model():
     rows = ROWS[:8]  # Each outline reads all of its rows, which say nothing about the model.
     first = outline(rows=rows)
-    assert [seed for seed in range(1, 300) if kinds(outline(network(seed), rows), first) != UNPROVEN] == []
+    assert [seed for seed in range(1, 300) if kinds(outline(network(seed), rows), first)] == []
 
 
 @pytest.mark.parametrize("precision", [torch.bfloat16, torch.float16])
@@ -94,7 +94,7 @@ def holding(value, **more):
 
 def test_an_argument_may_differ_only_if_the_training_cannot_read_what_it_became():
     first = holding(2.0, words="--x 1")
-    assert kinds(holding(2.0, words="--x 3"), first) == UNPROVEN
+    assert kinds(holding(2.0, words="--x 3"), first) == []
     assert kinds(holding(6.0, words="--x 3"), first) == ["experiment"]
     assert kinds(holding(2.0, words="--x 3", model=network(1)), first) == ["experiment"], (
         "it may be the weights' seed"
@@ -120,10 +120,7 @@ def test_a_checkpoint_that_an_argument_names_counts_by_its_content(tmp_path):
         return outline(network(seed), words=f"--init {tmp_path / name}")
 
     first = loaded("a.pt", "one", 0)
-    assert (kinds(loaded("copy.pt", "one", 1), first), kinds(loaded("a.pt", "two", 1), first)) == (
-        UNPROVEN,
-        ["experiment"],
-    )
+    assert (kinds(loaded("copy.pt", "one", 1), first), kinds(loaded("a.pt", "two", 1), first)) == ([], ["experiment"])
 
 
 def test_a_variable_that_names_the_machine_may_differ_and_no_other():
@@ -151,7 +148,7 @@ def test_an_argument_that_names_the_output_or_a_path_may_also_choose_something()
         )
 
     first = named("a", "a", "left")
-    assert kinds(named("b", "a", "right"), first) == kinds(named("/mnt/b", "a", "right"), first) == UNPROVEN
+    assert kinds(named("b", "a", "right"), first) == kinds(named("/mnt/b", "a", "right"), first) == []
     assert kinds(named("b", "b", "right"), first) == kinds(named("/mnt/b", 1, "right"), first) == ["experiment"]
 
 
@@ -187,7 +184,7 @@ def test_a_head_that_is_drawn_again_is_noticed_however_deep_the_model_is():
         model[-2].reset_parameters()
         return outline(model, loss=lambda _: model[-2].weight.sum())
 
-    assert kinds(deep(1), deep(2)) == UNPROVEN
+    assert kinds(deep(1), deep(2)) == []
 
 
 def test_arguments_do_not_depend_on_their_spelling():

@@ -147,4 +147,6 @@ def test_a_harmless_change_joins(unchanged, front_end, name, tmp_path):
     assert (bool(outline.losses), outline.unchecked) == (front_end != "loop", [])
     assert outline.seeds_its_model == (front_end == "trainer"), "the others report that seed as a setting"
     found = decisions(outline, first)
-    assert [one.action for one in found] == ["join"] * 3, found[-1].says
+    # A loss with in-batch negatives would depend on the micro-batch, so a finished job is trained again.
+    after_the_end = "next" if name == "a smaller micro-batch" else "join"
+    assert [one.action for one in found] == ["join", "join", after_the_end], found[-1].says
