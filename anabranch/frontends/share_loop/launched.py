@@ -407,8 +407,8 @@ class LaunchedLoop(Loop):
         """Yield the step, with the rehearsals before and after it that examine the script."""
         yield from self._monitor.probes(step, size)
         yield step
-        wants_probe = self._settings.wants_probe or self._own_counts.wants_probe
-        if wants_probe and step.number < self.total_steps - 1 and not self._worker.finished:
+        may_repeat = step.number < self.total_steps - 1 and not self._worker.finished
+        while may_repeat and (self._settings.wants_probe or self._own_counts.wants_probe):
             yield replace(step, advances=False, is_rehearsal=True, micro_batches=min(2, size), repeats=True)
 
     def _next_step(self, stop: int, *, needed: bool) -> LoopStep | None:
@@ -480,7 +480,7 @@ class LaunchedLoop(Loop):
         if step.repeats:
             counts.after_repeat()
         elif not (step.is_rehearsal or self._worker.script.own_data):
-            counts.after_step()
+            counts.after_step(may_repeat=not step.is_marked)
         if counts.found and (self._lockstep is None or self._setup.accumulation > 1):
             self._worker.note_counter(counts.found)
             counts.found = ""

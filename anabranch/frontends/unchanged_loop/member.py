@@ -486,7 +486,7 @@ class LoopMember:
             is_at_repetition=is_at_repetition,
             may_start_in_lockstep=continues and self._could_have_lockstep,
             problem_of_files=problem or self._problem_of_spare(),
-            saves=self._saves.count,
+            saves=0 if self._admitted.resumed_steps else self._saves.count,
         )
 
     def _problem_of_spare(self) -> str:

@@ -130,6 +130,18 @@ def test_a_value_that_follows_the_workers_own_passes_leaves_the_job_to_one(scrip
     assert last is None or beta == pytest.approx(last), "the rehearsal has left no trace"
 
 
+def test_a_logged_rate_is_no_count_of_the_workers_own(scripted):
+    run = scripted(range(8))
+    model, optimizer, loader = parts()
+    scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: (step + 1) / 100)
+    job = anabranch.share(model, optimizer, loader, steps=8, scheduler=scheduler)
+    for _ in job.steps():
+        rate = scheduler.get_last_lr()[0]
+        train(model, optimizer, *job.batches())
+        scheduler.step()
+    assert (run.counters, rate) == ([], pytest.approx(0.08))
+
+
 def test_every_front_end_uses_only_the_public_members_of_its_worker():
     package = Path(anabranch.__file__).parent
     files = [*package.glob("frontends/**/*.py"), package / "engines/job_worker/job.py"]

@@ -1,8 +1,8 @@
 """Finds a value that a loop advances by its own passes, such as `beta += 0.001`, instead of by `job.step`.
 
 Each of three workers may make a third of the passes, so its `beta` would reach a third of its value. A float that
-changes by a constant amount or factor in three steps is therefore watched while the last of them is rehearsed once
-more. One that follows `job.step` stays as it is then.
+changes by a constant amount or factor in three steps is therefore watched while the last of them is rehearsed
+twice. One that follows `job.step`, a scheduler or the weights is the same after both rehearsals.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from itertools import pairwise
 from anabranch.frontends.share_loop.state.variables import LoopVariables, Path, path_text
 
 LOOKS = 4  # after so many steps in a row
+MAX_LOOKS = 8
 _TOLERANCE = 1e-6
 
 
@@ -27,32 +28,40 @@ class OwnCounts:
         self.found = ""
         self._variables = variables
         self._looks: list[dict[Path, float]] = []
+        self._is_done = False
         self._suspects: list[Path] = []
+        self._after_first_repeat: dict[Path, object] | None = None
 
     @property
     def wants_probe(self) -> bool:
         """Whether the last step should be rehearsed once more."""
         return bool(self._suspects)
 
-    def after_step(self) -> None:
-        if len(self._looks) == LOOKS:
+    def after_step(self, *, may_repeat: bool) -> None:
+        """A step in which the script may evaluate or save must not be repeated."""
+        if self._is_done:
             return
         # `settings.py` watches the optimizers, and the job keeps the schedulers and the averages at its step.
         found = self._variables.find().items()
         own = ((path, value) for path, value in found if path[0] not in ("optimizer", "scheduler", "ema"))
         self._looks.append({path: value for path, value in own if type(value) is float})
-        if len(self._looks) == LOOKS:
-            series = {path: [look.get(path, math.nan) for look in self._looks] for path in self._looks[0]}
+        self._is_done = len(self._looks) >= (LOOKS if may_repeat else MAX_LOOKS)
+        if self._is_done and may_repeat:
+            series = {path: [look.get(path, math.nan) for look in self._looks[-LOOKS:]] for path in self._looks[-1]}
             self._suspects = [path for path, values in series.items() if _is_schedule(values)]
 
     def after_repeat(self) -> None:
-        """Note which suspects the rehearsal has advanced, and undo that."""
-        found = self._variables.find() if self._suspects else {}
-        for path in self._suspects:
-            value = self._looks[-1][path]
+        """After the second rehearsal, note which suspects that has advanced, and undo what both have done to them."""
+        if not self._suspects:
+            return
+        found = self._variables.find()
+        if self._after_first_repeat is None:
+            self._after_first_repeat = {path: found.get(path) for path in self._suspects}
+            return
+        for path, value in self._after_first_repeat.items():
             if found.get(path) != value:
                 self.found = self.found or f"`{path_text(path)}`"
-                self._variables.assign(found, path, value)
+            self._variables.assign(found, path, self._looks[-1][path])
         self._suspects = []
 
 

@@ -92,7 +92,7 @@ class JobEnding:
 
         `move_to` reports a later position, at which another worker has made the same steps. A script that
         `may_start_in_lockstep` goes on to another job, so only its own values can have ended this one early.
-        `saves` counts the files that it has saved.
+        `saves` counts the files that it has saved, or is 0 if it has begun from a checkpoint of the job.
 
         Raises:
             SystemExit: The job does not end here, or the script's files are not its result.
