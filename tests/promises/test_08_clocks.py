@@ -90,6 +90,7 @@ REMARKS = {
     ("launch/ssh/remote/links.py", "is_active"),
     ("launch/ssh/remote/manifest.py", "stored_ns"),
     ("launch/ssh/remote/shared_data.py", "changed_for_others"),
+    ("launch/ssh/remote/leftovers.py", "has"),  # compares a file with a note of the same machine
     ("launch/ssh/remote/sought.py", "_summary"),
     ("launch/ssh/remote/sought.py", "is_new"),
     ("launch/ssh/remote/sought.py", "look"),

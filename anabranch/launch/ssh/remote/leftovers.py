@@ -45,7 +45,7 @@ def _may_exist(path: str) -> bool:
     return os.path.lexists(os.path.dirname(path) if "*" in os.path.basename(path) else path)
 
 
-class Leftovers:
+class OutsideLeftovers:
     """The files that launches with another origin have left on this machine."""
 
     def __init__(self, place: str, origin: str) -> None:

@@ -20,7 +20,7 @@ from anabranch.hook import lookups, marks
 from anabranch.hook.file_layout import FileLayout, is_within
 from anabranch.hook.machine_paths import is_librarys_name
 from anabranch.launch.ssh.remote import manifest, placing, shared_data
-from anabranch.launch.ssh.remote.leftovers import Leftovers
+from anabranch.launch.ssh.remote.leftovers import OutsideLeftovers
 from anabranch.launch.ssh.remote.store import digest_of
 
 FOLDER = [-1, 0]  # in place of a file's size and modification time
@@ -72,7 +72,7 @@ def look(place: str, offset: int, store: str = "") -> dict[str, Any]:
     paths = []
     began_ns = manifest.stored_ns(place) if notes else 0
     whole_folders = {layout.path_of(name) for name in project["whole_folders"]}
-    leftovers = Leftovers(place, project.get("origin", ""))
+    leftovers = OutsideLeftovers(place, project.get("origin", ""))
     for (kind, path, pattern), is_early in notes.items():
         if kind == lookups.LISTED and on_disk(layout, path) in whole_folders:
             continue
