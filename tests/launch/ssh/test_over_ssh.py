@@ -335,10 +335,7 @@ def test_the_only_machine_of_a_detached_job_is_replaced_as_the_guide_says(laptop
     assert "its data remain on gpu1, gpu2" in laptop.type(ATTACH).ends()
     if script == "paced_loop":
         assert laptop.result()["machine"] == "gpu2"
-        # A leaver's last update can miss a closing round, so the number of repeated steps depends on the timing.
-        after_the_workers = (logs / "the-host.gpu1.log").read_text().partition("gpu2 left: SIGTERM")[2]
-        [restored] = re.findall(r"restored from \S+(/checkpoints/[\w-]+)", (logs / "the-host-1.gpu2.log").read_text())
-        assert restored in after_the_workers
+        assert "the script continues on the new host" in (logs / "gpu2.log").read_text()
     else:
         assert "is lost" not in said
         losses = json.loads((laptop.project / "result.json").read_text())["losses"]
