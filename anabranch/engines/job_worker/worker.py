@@ -127,15 +127,8 @@ class JobWorker:
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
         if rank_zero.client is not None and not self.is_lockstep:
             rank_zero.client.invariances = self.optimizer_step.try_invariance()
-        if rank_zero.client is not None and script.strict and not script.own_data:  # Every site must train.
-            rank_zero.client.check_recipe(session._model, session._optimizers)
-        self._parameters: TrainedParameters | None = None
-        if script.strict and not script.own_data:  # A site may keep layers of its own.
-            self._parameters = TrainedParameters(session._model, self.optimizer_step, self.synchronized_names())
         self._own_steps = 0
-        self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
-        if not self.complete and (counter := admission.find_counter()):
-            self._memory_guard.note_counter(counter, is_first_step=self.step == script.start)
+        self._start_guards(stack)
         self._move: TrainerMove | None = None
         self.tracked: TrackedWorker | None = None
         is_trained = admission.status is not None and admission.status.stage == "trained"
@@ -143,6 +136,20 @@ class JobWorker:
             self.reserve()
         if script.strict and not script.own_data:  # A site keeps its own runs and makes its own uploads.
             rank_zero.with_controls(lambda controls: self._share_trackers(controls, stack, is_trained=is_trained))
+
+    def _start_guards(self, stack: ExitStack) -> None:
+        """Begin to watch for whatever would give several workers another model than the script has alone."""
+        session = self._session
+        script = self.script
+        client = self._rank_zero.client
+        if client is not None and script.strict and not script.own_data:  # Every site must train.
+            client.check_recipe(session._model, session._optimizers)
+        self._parameters: TrainedParameters | None = None
+        if script.strict and not script.own_data:  # A site may keep layers of its own.
+            self._parameters = TrainedParameters(session._model, self.optimizer_step, self.synchronized_names())
+        self._memory_guard = MemoryGuard(self, session._model, session.name, stack)
+        if not self.complete and (counter := self._admission.find_counter()):
+            self._memory_guard.note_counter(counter, is_first_step=self.step == script.start)
 
     def _share_trackers(self, controls: Controls, stack: ExitStack, *, is_trained: bool) -> None:
         self.tracked = TrackedWorker(self, controls, self.facts, stack, is_rerun=is_trained and may_precede_launch())
