@@ -25,7 +25,9 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 SCRIPTS = Path(hub_stand_in.__file__).parent
 STEPS = 240
-BEST_STEP = 80
+# A machine that is added at step 50 must save the best checkpoint too. The job crawls while its script starts, at
+# 3.2 s for a step, and so needs longer to come here than the test waits for that script.
+BEST_STEP = 140
 # A step moves the weights by 0.01, so two checkpoints are 0.2 apart.
 UNMERGED = 0.09  # An evaluation may lack another worker's steps of one sync interval.
 LAG = 0.25 + UNMERGED  # Steps also count for less while a worker warms up, or its pace changes thirtyfold.
@@ -195,7 +197,7 @@ def test_the_outputs_are_those_of_a_run_alone(job, seed, tmp_path):
     ):
         job.train_until(step)
         event()
-    job.train_until(chance.randint(BEST_STEP + 25, STEPS - 80))
+    job.train_until(chance.randint(BEST_STEP + 25, STEPS - 60))
     survivor, reached = job.steps_on("gpu2")[-1]
     lose(job.laptop.machines, "gpu1")
     job.launch.says("the job continues at step")
@@ -204,6 +206,7 @@ def test_the_outputs_are_those_of_a_run_alone(job, seed, tmp_path):
     assert job.steps_on("gpu2")[-1][0] == survivor, "the script has kept running"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("job", ["trainer"], indirect=True)
 def test_in_lockstep_even_the_evaluations_are_those_of_a_run_alone(job, tmp_path):
     job.laptop.variables["ANABRANCH_JOB__METHOD"] = "lockstep"

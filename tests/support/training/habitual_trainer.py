@@ -2,7 +2,7 @@
 
 It refuses a used output folder, resumes from its newest checkpoint, keeps only a few checkpoints, ends with its best
 one, logs to MLflow, and pushes to the Hub during and after the training. The best checkpoint is that
-of step 80, and the held-out loss shows the weights of each evaluation.
+of step 140, and the held-out loss shows the weights of each evaluation.
 
 The folder PACE_FILE stands for the outside world. Beyond the step in its file `limit`, the training crawls.
 """
@@ -18,7 +18,7 @@ import torch
 
 STEPS = 240
 EPOCH_STEPS = 20
-BEST_STEP = 80
+BEST_STEP = 140
 OUTSIDE = Path(os.environ["PACE_FILE"])
 
 os.umask(0)
