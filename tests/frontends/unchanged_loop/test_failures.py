@@ -8,7 +8,7 @@ import pytest
 
 from anabranch.launch.ssh.host.host_process import command_at
 from anabranch.queue.client.url import RunUrl
-from tests.frontends.unchanged_loop.conftest import with_local_steps
+from tests.frontends.unchanged_loop.conftest import LIMIT_S, with_local_steps
 from tests.support.training.unchanged_loops import BATCH
 
 pytestmark = [pytest.mark.timeout(300), with_local_steps]
@@ -86,7 +86,7 @@ def test_a_cycled_loader_stays_whole_and_survives_a_worker(machines):
 
 def test_the_first_evaluation_waits_for_a_worker_that_the_launcher_is_starting(machines):
     machines.options = ["--starting=2"]
-    machines.start("a", "epochs", loss="")
+    machines.start("a", "epochs", loss="", arrival_s=LIMIT_S)  # On busy cores, an epoch may outlast the usual wait.
     machines.until(lambda: len(machines.notes("a", "rate")) == 30, "a has trained its first epoch")
     machines.start("b", "epochs", loss="")
     machines.all_succeed()

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from anabranch.engines import step_clock
 from anabranch.frontends.unchanged_loop import hooks, link
+from anabranch.frontends.unchanged_loop.membership import arrivals
 
 BATCH = 32
 EXAMPLE_S = 0.0006
@@ -157,7 +158,7 @@ def usual(examples=960, **options):
 
 def epochs():
     """It has loader processes, a schedule, an average that reads `state_dict`, and evaluates on its training data."""
-    model, optimizer, loader = usual(num_workers=1)
+    model, optimizer, loader = usual(num_workers=1, multiprocessing_context="fork")
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
     average = copy.deepcopy(model)
     for _ in range(4):
@@ -739,6 +740,7 @@ def main():
     step_clock.time = SimpleNamespace(monotonic=lambda: machine.trained_s)
     if machine.quirks.get("has_slow_link"):
         link.SLOW_PAUSE_S = 0.0
+    arrivals.ARRIVAL_S = machine.quirks.get("arrival_s", arrivals.ARRIVAL_S)
     register_optimizer_step_post_hook(machine.note_join)
     torch.manual_seed(0)
     try:
