@@ -7,6 +7,7 @@ import functools
 import gc
 import hashlib
 import inspect
+import multiprocessing
 import os
 import re
 import secrets
@@ -52,6 +53,8 @@ if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # under nohup: what we st
 os.environ["HF_HUB_OFFLINE"] = "1"  # before anything imports transformers, in whatever order tests run
 os.environ["OMP_NUM_THREADS"] = "1"  # several test processes, with processes of their own, share few cores
 os.environ |= {"DO_NOT_TRACK": "true", "WANDB_ERROR_REPORTING": "false"}  # trackers would call home
+# Each process of a loader would otherwise import these again, and some tests start several in each epoch.
+multiprocessing.set_forkserver_preload(["__main__", "pytorch_lightning", "anabranch.frontends.lightning.callback"])
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -58,7 +58,7 @@ def misses_on_four_workers(job, alone):
     return comparison.misses(comparison.figures_of(job.result(model), alone), comparison.tolerances_of(alone))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_a_diffusion_adapter_fits_its_pictures_as_alone_unless_its_merges_lift(monkeypatch):
     job = runs.JOBS["diffusion"](Folders())

@@ -22,16 +22,17 @@ from tests.support.wait import wait_until_sync
 HERE = Path(__file__).parent
 
 RECORDED = [(f"format_{one['format']}.tar.xz", record.SCRIPT.name, one["loss"]) for one in record.recorded()]
-# Each of these costs two cold starts of torch. CI launches one with unsealed outlines and the two newest.
-LAUNCHED_IN_CI = [("format_8.tar.xz", "half_loop_8.py", 0.2248), *RECORDED[-2:]]
+# Each of these costs two cold starts of torch. CI launches one with unsealed outlines and the newest.
+LAUNCHED_IN_CI = [("format_8.tar.xz", "half_loop_8.py", 0.2248), RECORDED[-1]]
 LAUNCHED_FOR_A_RELEASE = [
     ("format_7.tar.xz", "half_loop.py", 0.2257),
     ("format_8.tar.xz", "half_loop_8.py", 0.2248),
     ("format_11.tar.xz", "half_loop_8.py", 0.2279),
     ("format_12.tar.xz", "half_loop_8.py", 0.2273),
     ("format_17_first.tar.xz", "half_loop_8.py", 0.2259),
-    *RECORDED[:-2],
+    *RECORDED[:-1],
 ]
+IN_LOCKSTEP = [one for one in record.recorded() if "lockstep_loss" in one]
 
 
 def unpack(archive, folder):
@@ -82,7 +83,9 @@ def test_each_script_gets_its_job(tmp_path, archive, script, loss):
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    "release", [one for one in record.recorded() if "lockstep_loss" in one], ids=lambda one: f"format_{one['format']}"
+    "release",
+    [IN_LOCKSTEP[-1], *(pytest.param(one, marks=pytest.mark.release) for one in IN_LOCKSTEP[:-1])],
+    ids=lambda one: f"format_{one['format']}",
 )
 @pytest.mark.processes
 def test_a_job_in_lockstep_continues_with_its_optimizer(tmp_path, release):

@@ -166,7 +166,7 @@ def test_a_lost_machine_neither_delays_the_results_nor_hides_the_other_workers_o
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in (2, 3, 4))])
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("stage", STAGES)
 def test_that_holds_for_further_seeds(tmp_path, monkeypatch, stage, fault, seed):
