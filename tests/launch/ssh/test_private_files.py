@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import os
+import random
 import shutil
 import subprocess
 
@@ -148,6 +149,19 @@ def test_a_backup_with_a_secret_or_a_key_stays_here(root, tmp_path_factory, kind
     write(packed, member, text=text)
     shutil.make_archive(str(root / "backup"), kind, packed)
     assert planned(root).files == {"train.py", os.path.basename(clean)}
+
+
+def test_a_secret_is_found_deep_in_a_database_and_in_an_archive_within_an_archive(root, tmp_path_factory):
+    os.environ["MY_TOKEN"] = SECRET
+    noise = random.Random(0).randbytes(3 * secret_files.PART_BYTES)
+    (root / "runs.db").write_bytes(noise + SECRET.encode() + noise)
+    (root / "model.pth.tar").write_bytes(noise + SECRET.encode())
+    (root / "clean.db").write_bytes(noise)
+    inner, outer = tmp_path_factory.mktemp("inner"), tmp_path_factory.mktemp("outer")
+    write(inner, "setup.txt", text=SECRET * 20)
+    shutil.make_archive(str(outer / "notes"), "zip", inner)
+    shutil.make_archive(str(root / "backup"), "gztar", outer)
+    assert planned(root).files == {"train.py", "clean.db"}
 
 
 def test_a_compressed_file_is_searched_and_a_damaged_one_travels(root):

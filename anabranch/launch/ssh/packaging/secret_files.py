@@ -5,9 +5,11 @@ from __future__ import annotations
 import bz2
 import gzip
 import hashlib
+import logging
 import lzma
 import os
 import re
+import shutil
 import tarfile
 import zipfile
 import zlib
@@ -16,18 +18,22 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
-from anabranch._util.text import unicode_encoding
+from anabranch._util.values import size_text
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
 from anabranch.launch.ssh import user_state
 from anabranch.launch.ssh.packaging import variables
 
+log = logging.getLogger("anabranch.launch")
+
 PART_BYTES = 1 << 20  # A larger file is searched in parts, and remembered by itself.
 OVERLAP_BYTES = 1 << 14
 MIN_REMEMBERED_FILES = 20
-MAX_ARCHIVE_BYTES = 256e6  # A larger one is a dataset, and would take minutes to unpack.
+ANNOUNCED_BYTES = 1e9  # The search of such a file takes seconds, or minutes if it is compressed.
+MAX_NESTING = 4  # An archive may contain itself.
 
 _KEYS = re.compile(
     r"\.env(rc|\..*)?|.*\.(env|pem|key|p12|pfx|ppk)|id_(rsa|dsa|ecdsa|ed25519).*|credentials(.*\.json)?|kaggle\.json"
@@ -38,8 +44,11 @@ _KEYS = re.compile(
 _ARCHIVED_KEYS = re.compile(
     r"(^|/)(\.env|\.netrc|\.git-credentials|kaggle\.json|\.aws/credentials|id_(rsa|ecdsa|ed25519))$"
 )
-_DECOMPRESSORS: dict[str, Callable[[Path], Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-_UNREADABLE = (OSError, EOFError, RuntimeError, zipfile.BadZipFile, tarfile.TarError, zlib.error, lzma.LZMAError)
+_ZIPS = (".zip", ".whl", ".egg", ".pyz", ".jar", ".docx", ".xlsx", ".pptx")
+_TAPES = (".tar", ".tgz")
+_DECOMPRESSORS: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+_DAMAGED = (zipfile.BadZipFile, tarfile.TarError, zlib.error, lzma.LZMAError)
+_UNREADABLE = (OSError, EOFError, RuntimeError, *_DAMAGED)
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\n)+[\w+/]{20}")
 #: A dataset has too many of these to read them at every launch.
 _MEDIA = {".jpg", ".jpeg", ".png", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".wav", ".flac", ".mp3", ".ogg", ".mp4"}
@@ -67,32 +76,45 @@ def is_key(path: Path) -> bool:
 
 
 def _parts_of(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield a text in overlapping parts. Weights and other binary files have any settings at their beginning."""
-    part = file.read(PART_BYTES)
-    yield part
-    is_text = b"\0" not in part or not unicode_encoding(part).startswith("utf-8")
-    while is_text and (more := file.read(PART_BYTES)):
+    """Yield a file's content in overlapping parts."""
+    part = b""
+    while more := file.read(PART_BYTES):
         part = part[-OVERLAP_BYTES:] + more
         yield part
 
 
-def _members_of(path: Path) -> Iterator[tuple[str, IO[bytes]]]:
+def _is_archive(name: str) -> bool:
+    return name.lower().endswith((*_ZIPS, *_TAPES, *_DECOMPRESSORS))
+
+
+def _rewindable(name: str, member: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
+    """Yield a member, or a copy if it is an archive. Each step back would unpack the outer one from its start."""
+    if not _is_archive(name):
+        yield name, member
+        return
+    with SpooledTemporaryFile(64 * PART_BYTES) as copy:
+        shutil.copyfileobj(member, copy)
+        copy.seek(0)
+        yield name, copy
+
+
+def _members_of(name: str, file: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
     """Yield the files within an archive or a compressed file, each with its name. Media are left out."""
-    suffixes = [suffix.lower() for suffix in path.suffixes[-2:]] or [""]
-    if suffixes[-1] == ".zip":
-        with zipfile.ZipFile(path) as archive:
+    stem, suffix = os.path.splitext(name.lower())
+    if suffix in _ZIPS:
+        with zipfile.ZipFile(file) as archive:
             for entry in archive.infolist():
                 if not entry.is_dir() and not _is_media(entry.filename):
                     with archive.open(entry) as member:
-                        yield entry.filename, member
-    elif ".tar" in suffixes or suffixes[-1] == ".tgz":
-        with tarfile.open(path) as tape:
+                        yield from _rewindable(entry.filename, member)
+    elif suffix in _TAPES:
+        with tarfile.open(fileobj=file) as tape:
             for record in tape:
                 if record.isfile() and not _is_media(record.name) and (content := tape.extractfile(record)):
-                    yield record.name, content
-    elif suffixes[-1] in _DECOMPRESSORS:
-        with _DECOMPRESSORS[suffixes[-1]](path) as file:
-            yield path.stem, file
+                    yield from _rewindable(record.name, content)
+    else:
+        with _DECOMPRESSORS[suffix](file) as member:
+            yield stem, member
 
 
 def _is_media(name: str) -> bool:
@@ -127,29 +149,31 @@ class WithheldSecrets:
         patterns = sorted(assignment.pattern for assignment in self._assignments)
         return ascii([sorted(self._passed), sorted(self._values), patterns, sorted(self._files)])
 
-    def in_file(self, path: Path, status: os.stat_result) -> str:
-        """Name a secret that the file holds, or return ""."""
+    @property
+    def has_values(self) -> bool:
+        """Whether there is anything to seek within files."""
+        return bool(self._values or self._assignments)
+
+    def stored_in(self, path: Path, status: os.stat_result) -> str:
+        """Name the secret whose own file this is, or return ""."""
         name = self._files.get((status.st_dev, status.st_ino), "")
-        if name or _is_media(path.name):
+        if name:
             return name
         # The script itself may set HF_HOME.
         if path.name in variables.HUB_TOKEN_FILES and status.st_size <= PART_BYTES:
             tokens = _HUB_TOKEN.findall(path.read_bytes())
             if any(token.decode() not in self._passed for token in tokens):
                 return "HF_TOKEN"
-        if not (self._values or self._assignments):
-            return ""
-        with path.open("rb") as file:
-            return self.in_stream(file)
+        return ""
 
     def in_stream(self, file: IO[bytes]) -> str:
         """Name a secret that an open file holds, or return ""."""
-        parts = _parts_of(file) if self._values or self._assignments else ()
+        parts = _parts_of(file) if self.has_values else ()
         return next(filter(None, map(self.in_data, parts)), "")
 
     def in_data(self, data: bytes) -> str:
         """Name a secret that these bytes contain, or return ""."""
-        data = data.replace(b"\0", b"")  # This also reveals a value in UTF-16.
+        data = data.translate(None, b"\0")  # This also reveals a value in UTF-16.
         for value, name in self._values.items():
             if value in data:
                 return name
@@ -191,7 +215,7 @@ class SecretSearch:
     """
 
     def __init__(self, root: Path, secrets: WithheldSecrets | None) -> None:
-        self._secrets = secrets
+        self._secrets = secrets or WithheldSecrets()
         self._record = hashlib.sha256(os.fsencode(root)).hexdigest()[:32]
         self._earlier: set[str] | None = None
         self._clean: set[str] = set()
@@ -208,7 +232,7 @@ class SecretSearch:
     def _in_group(self, folder: Path, files: Mapping[str, os.stat_result], *, is_remembered: bool) -> dict[str, str]:
         digest = ""
         if is_remembered:
-            searched = [VERSION, self._secrets and self._secrets.describe(), folder, "/".join(files)]
+            searched = [VERSION, self._secrets.describe(), folder, "/".join(files)]
             changed_ns = array("q", [status.st_ctime_ns for status in files.values()])
             digest = hashlib.sha256(ascii(searched).encode() + changed_ns.tobytes()).hexdigest()
         found = {} if digest and digest in self._read_earlier() else self._search(folder, files)
@@ -235,18 +259,29 @@ class SecretSearch:
             path = folder / name
             if is_key(path):
                 found[name] = ""
-            elif self._secrets is not None and (variable := self._secrets.in_file(path, status)):
+            elif variable := self._secrets.stored_in(path, status):
                 found[name] = variable
-            elif status.st_size <= MAX_ARCHIVE_BYTES and (within := self._in_archive(path)) is not None:
-                found[name] = within
+            elif _is_archive(name) or (self._secrets.has_values and not _is_media(name)):
+                if status.st_size > ANNOUNCED_BYTES:
+                    size = size_text(status.st_size)
+                    log.info("searching %s (%s) for secrets, once. --send with its name skips that", path, size)
+                with path.open("rb") as file:
+                    if (within := self._within(name, file)) is not None:
+                        found[name] = within
         return found
 
-    def _in_archive(self, path: Path) -> str | None:
-        """Name a secret within an archive, such as a backup. A key gives "", and a clean archive None."""
-        with suppress(*_UNREADABLE):  # It is no archive, or an encrypted one.
-            for name, member in _members_of(path):
-                if _ARCHIVED_KEYS.search(name.lower()):
-                    return ""
-                if self._secrets is not None and (variable := self._secrets.in_stream(member)):
-                    return variable
+    def _within(self, name: str, file: IO[bytes], depth: int = 0) -> str | None:
+        """Name a secret within a file or its members. A key gives "", and a clean file None."""
+        if _is_archive(name) and depth < MAX_NESTING:
+            try:
+                return self._among_members(name, file, depth)
+            except _UNREADABLE:  # It is encrypted, cut short, or no archive at all, as `model.pth.tar` often is.
+                file.seek(0)
+        return self._secrets.in_stream(file) or None
+
+    def _among_members(self, archive: str, file: IO[bytes], depth: int) -> str | None:
+        for name, member in _members_of(archive, file):
+            found = "" if _ARCHIVED_KEYS.search(name.lower()) else self._within(name, member, depth + 1)
+            if found is not None:
+                return found
         return None
