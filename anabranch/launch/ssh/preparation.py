@@ -310,7 +310,14 @@ def _check_variables(read: Mapping[str, str], decided: Collection[str]) -> None:
 
 
 def _check_shell_paths(root: Path, record: LaunchRecord, files: project.Project) -> None:
-    """A shell goes on without a file that it looks for, and nothing on the machines would notice."""
+    """A shell goes on without a file that it looks for, and nothing on the machines would notice.
+
+    So does compiled code such as Polars or DuckDB, if it finds at least one file for a wildcard.
+    """
+    sought = dict(files.inputs.of_shell)
+    for matches in files.inputs.of_wildcards.values():
+        if any(path.removeprefix(f"{root}/") in files.files for path in matches):
+            sought = matches | sought
     left_out = [str(root / name) for name in files.ignored]
     left_out += [named.path for named in files.inputs.pending if not Path(named.path).is_relative_to(root)]
     excused = [*files.inputs.accepted, *(str(root / name) for name in files.outputs)]
@@ -325,11 +332,11 @@ def _check_shell_paths(root: Path, record: LaunchRecord, files: project.Project)
         has_content = os.path.isfile(path) or any(files_in(path))
         return name not in files.files and has_content and is_within(path, left_out)
 
-    lacking = list(islice(filter(is_lacking, files.inputs.of_shell), MAX_NAMED_PATHS))
+    lacking = list(islice(filter(is_lacking, sought), MAX_NAMED_PATHS))
     if lacking:
         typed = [files.as_typed(path.removeprefix(f"{root}/")) for path in lacking]
         raise UsageError(
-            f"{files.inputs.of_shell[lacking[0]]} looks for {list_some(typed)}, which the machines would lack, so it "
+            f"{sought[lacking[0]]} looks for {list_some(typed)}, which the machines would lack, so it "
             f"could train something else than here. Add `{option('--send', typed)}`, or accept the difference with "
             f"`{option('--ignore', typed)}`"
         )

@@ -41,6 +41,7 @@ MAX_SINGLE_FILES = 8  # If a list names more files of one folder, that folder is
 _DATA_KEY = re.compile(r"(\w+_)?(data|datasets?|train|val|valid|test|images|labels|annotations|model)")
 _OUTPUT_KEY = re.compile(r"project|(\w+_)?results|training_folder|workspace_dir|output_\w*destination")
 _IMPORT = re.compile(r"^(?:from|import) (\w+)", re.MULTILINE)
+_PATTERN = re.compile(r"(?<![\w./~*-])[\w./~-]*\w/[\w./*-]*\*[\w./*-]*")  # also within a query
 _STARTUP_FILE = re.compile(r"/\.(\w*(rc|profile|history|login)|zshenv|config/(autostart|systemd))(/|$)")
 
 
@@ -183,6 +184,12 @@ class _Search:
             relative = os.path.relpath(path, self._start)  # An absolute one would count as written in the script.
             self._take(Value("path", relative, relative), _Source(name, self._start))
 
+    def _take_wildcards(self, text: str, source: _Source) -> None:
+        for pattern in set(_PATTERN.findall(text)) - self.inputs.of_wildcards.keys():
+            if is_within(os.path.normpath(os.path.join(self._start, pattern)), [self._root]):
+                matches = shell_paths.matches_of(pattern, self._start)
+                self.inputs.of_wildcards[pattern] = dict.fromkeys(matches, source.name)
+
     def _take_variable(self, name: str) -> None:
         value = self._environment.get(name, "")
         if not variables.scripts_own({name: value}):
@@ -219,6 +226,8 @@ class _Search:
 
     def _take(self, value: Value, source: _Source) -> bool:
         """Return whether the value is a path of this machine."""
+        if "*" in value.text:
+            self._take_wildcards(value.text, source)
         with suppress(OSError, ValueError):  # It has a null, or is too long for a path.
             key = commands.plain_name(value.key)
             is_output = commands.is_output_option(key) or _OUTPUT_KEY.fullmatch(key) is not None

@@ -27,24 +27,47 @@ _LOOKUP = re.compile(
         | (?<![<\d])<(?![<(&])
     )[ \t]+((?:{_WORD}[ \t]*)+)"""
 )
+_SUBSTITUTION = re.compile(r"\$\(([^()\n]*)\)|`([^`\n]*)`")
+_NEW_NAME = re.compile(r"\b(date|mktemp|uuidgen)\b")
+_UNKNOWN = re.compile(r"\$\{[^}]*\}|\$(?!RANDOM\b)\w+")
 _QUOTED = re.compile(r""""[^"\n]*"|'[^'\n]*'""")
 _HARMLESS_LINE = re.compile(r"(?m)^.*\b(mkdir|rm)\s.*$|\bif\b.*\s+then\s+(mkdir|rm)\s.*|(^|\s)#.*")
 
 
 def sought_in(code: str, start: str, environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield the existing paths that the code tests, reads or finds by a wildcard, if it runs in `start`."""
+    """Yield the existing paths that the code tests, reads or finds by a wildcard, if it runs in `start`.
+
+    A part of a path that only the running shell knows, as in `data/$part.csv`, stands for any text.
+    """
     code = _OWN_FOLDER.sub(".", _HARMLESS_LINE.sub("", code.replace("\\\n", " ")))
-    assigned = {name: _unquoted(value) for name, value in _ASSIGNMENT.findall(code)}
+    computed = _SUBSTITUTION.sub(_stand_in_for, code)
+    assigned = {name: _unquoted(value) for name, value in _ASSIGNMENT.findall(computed)}
     for name, value in assigned.items():  # as in DATA=${DATA:-data}
         if name in settings_text.variables_in(value):
             assigned[name] = settings_text.expanded(value, environment)
     known = ChainMap(assigned, dict(environment))
-    words = [word for listed in _LOOKUP.findall(code) for word in re.findall(_WORD, listed)]
+    words = [word for listed in _LOOKUP.findall(f"{code}\n{computed}") for word in re.findall(_WORD, listed)]
     words += [word for word in re.findall(_WORD, code) if "*" in _QUOTED.sub("", word) and "=" not in word]
     for word in dict.fromkeys(words):
-        pattern = os.path.expanduser(settings_text.expanded(_unquoted(word), known))
+        pattern = os.path.expanduser(_UNKNOWN.sub("*", settings_text.expanded(_unquoted(word), known)))
         if pattern.strip("./*"):  # That would be the whole project.
-            yield from (os.path.normpath(os.path.join(start, path)) for path in glob.iglob(pattern, root_dir=start))
+            yield from matches_of(pattern, start)
+
+
+def matches_of(pattern: str, start: str) -> list[str]:
+    return [
+        os.path.normpath(os.path.join(start, path)) for path in glob.iglob(pattern, root_dir=start, recursive=True)
+    ]
+
+
+def _stand_in_for(substitution: re.Match[str]) -> str:
+    """Replace a command's output by a variable. A name that is new in each run matches no file of an earlier one."""
+    command = substitution[1] or substitution[2] or ""
+    if _NEW_NAME.search(command):
+        return "$RANDOM"
+    if command == "pwd":
+        return "."
+    return f"${{{command}}}" if command.isupper() else "${output}"  # A Makefile's variables look like commands.
 
 
 def _unquoted(word: str) -> str:

@@ -44,6 +44,7 @@ class Inputs(BaseModel):
     accepted: list[str] = []  # the paths of --ignore, which may differ on the machines
     cut_short: list[str] = Field(default=[], exclude=True)  # files that may name more paths than were read
     of_shell: dict[str, str] = Field(default={}, exclude=True)  # what a shell looks for, each with its script
+    of_wildcards: dict[str, dict[str, str]] = Field(default={}, exclude=True)  # likewise what each of them matches
 
     @property
     def pending(self) -> list[NamedPath]:

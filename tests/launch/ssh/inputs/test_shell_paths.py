@@ -40,6 +40,9 @@ def launch(root, code, command=COMMAND, *, trusts=False, sent=(), ignored=()):
         "ROWS=$(ls extra | wc -l)",
         "while read row; do echo $row; done < extra/part/rows",
         "python count.py extra/*/rows",
+        'for name in part other; do [ -d "extra/$name" ] && MORE=1; done',
+        "test -f extra/$(hostname -s)/rows && MORE=1",
+        'PART=`python choose.py`\n[ -f "extra/$PART/rows" ] && MORE=1',
     ],
 )
 def test_an_ignored_folder_is_sent_or_named(root, code):
@@ -72,9 +75,27 @@ def test_settings_among_the_keys_need_the_files_own_name(root, code, command):
         "[ -d scratch ] || mkdir scratch",
         "if [ ! -d scratch ]; then\n  mkdir scratch\nfi",
         "rm -f scratch/*",
+        'NAME=$(date +%s)\n[ -f "scratch/$NAME.txt" ] && exit 1',
+        '[ -f "$(which python)" ] && [ -f "$1" ] || exit 1',
         "echo started > scratch/last.txt  # [ -d extra ]",
         "for one in base/*; do echo $one; done",
     ],
 )
 def test_other_paths_stop_nothing(root, code):
     assert launch(root, code).files == {".gitignore", "Makefile", "run.sh", "train.py", "base/rows"}
+
+
+@pytest.mark.parametrize(
+    ("code", "command"),
+    [
+        ("""duckdb.sql("SELECT * FROM 'base/*.csv'")""", ["python", "read.py"]),
+        ("polars.scan_csv(sys.argv[1])", ["python", "read.py", "--rows=base/**/*.csv"]),
+    ],
+)
+def test_compiled_code_does_not_get_only_some_of_the_files_that_a_wildcard_matches(root, code, command):
+    write(root, "base/1.csv", "base/2.csv", "extra/1.csv")
+    write(root, ".gitignore", text="extra/\n2.csv\n")
+    write(root, "read.py", text=f"{code}\nunused = 'extra/*.csv'")
+    with pytest.raises(UsageError, match=r"looks for base/2\.csv, which"):
+        launch(root, "", command)
+    assert "base/2.csv" in launch(root, "", command, sent=["base"]).files
