@@ -12,16 +12,21 @@ from functools import cache
 from typing import Any
 
 from anabranch.hook import marks
+from anabranch.hook.wrapping import wrap_function
 
 _UPLOADERS = re.compile(
     r"""(^|[\s/'"])(aws|gsutil|gcloud|az|azcopy|rclone|s3cmd|s5cmd|scp|sftp|rsync|curl|hf|huggingface-cli|push)[\s'"]"""
 )
+#: The classes of the requests of those libraries that do not send through `http.client`. s3fs and gcsfs use aiohttp.
+_REQUESTS = {"aiohttp": "ClientRequest", "httpx": "Request", "httpx2": "Request"}
 _is_watching = [False]
 
 
 def begin() -> None:
     """The script passes through a pause that the job has left."""
     _add_audit_hook()
+    for library in _REQUESTS.keys() & sys.modules.keys():
+        _watch_requests(library)
     _is_watching[0] = True
 
 
@@ -35,6 +40,15 @@ def end() -> None:
 def _add_audit_hook() -> None:
     """It cannot be removed, so only a worker that has fallen behind gets it."""
     sys.addaudithook(_audit)
+
+
+@cache
+def _watch_requests(library: str) -> None:
+    def make(original: Any, request: Any, *args: Any, **named: Any) -> None:
+        original(request, *args, **named)
+        _audit("http.client.send", (request, f"{request.method} {request.url.path}".encode()))
+
+    wrap_function(getattr(sys.modules[library], _REQUESTS[library]), "__init__", make)
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:

@@ -1,11 +1,15 @@
 """A script that uploads while it catches up leaves a mark, until it has caught up."""
 
+import asyncio
 import http.client
 import os
 import socket
 import subprocess
 
+import aiohttp
+import httpx2
 import pytest
+from yarl import URL
 
 from anabranch.hook import marks
 from anabranch.hook.options import VARIABLE, LaunchOptions
@@ -21,7 +25,15 @@ def request(method):
         connection.request(method, "/model.pt", b"weights")
 
 
+async def request_asynchronously(method, path):
+    aiohttp.ClientRequest(method, URL(f"http://bucket{path}"), loop=asyncio.get_running_loop())
+
+
 ACTIONS = {
+    "s3fs": (lambda: asyncio.run(request_asynchronously("PUT", "/model.pt")), True),
+    "gcsfs": (lambda: asyncio.run(request_asynchronously("POST", "/upload/storage/v1/b/models/o")), True),
+    "httpx": (lambda: httpx2.Request("PUT", "http://bucket/model.pt"), True),
+    "a log through httpx": (lambda: httpx2.Request("POST", "http://tracker/metrics"), False),
     "a PUT": (lambda: request("PUT"), True),
     "a download": (lambda: request("GET"), False),
     "a program": (lambda: subprocess.run(["true", "aws", "s3", "cp"], check=True), True),
