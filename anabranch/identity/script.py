@@ -30,6 +30,7 @@ class Script:
     takes_over: bool = False  # Such a loop may continue the current job, although that has lost its workers.
     strict: bool = False  # A difference from the job is an error, and not only a warning.
     has_standard_loss: bool = False  # It is that of a model of transformers, which is a mean over its labels.
+    has_own_step: bool = False  # A trainer's step has code of the script's that `loss` does not run.
     uploads_to: str = ""  # describes the trainer's settings for the Hub
     # Only the comparison with a job uses these (`outline.py`):
     is_seeded: bool = True  # The seed is the same in every process.

@@ -112,6 +112,7 @@ class CapturedValues:
         self._values: dict[ValueLocation, list[str]] = defaultdict(list)
         self._tensors: dict[ValueLocation, list[float]] = defaultdict(list)
         self._names: set[str] = set()  # that the project's code uses
+        self._holder_names: dict[int, str] = {}  # of the lists and cells, by their ids
         self._unnamed: list[tuple[ValueLocation, Any]] = []  # attributes that count only if the code names them
         self._skipped = (*_PLUMBING, *library_types(*_DESCRIBED_ELSEWHERE))
         self._tables = library_types("datasets.arrow_dataset.Dataset")
@@ -131,6 +132,10 @@ class CapturedValues:
     def has_project_code(self) -> bool:
         """Whether any function of the user's project was reached."""
         return bool(self._names)
+
+    def name_of(self, holder: object) -> str:
+        """Return the variable or attribute by which the project's code reaches a container or a cell, or ""."""
+        return self._holder_names.get(id(holder), "")
 
     def including(self, other: CapturedValues) -> CapturedValues:
         """Add the state that `other` has found."""
@@ -237,6 +242,7 @@ class CapturedValues:
     def _visit_container(self, location: ValueLocation, value: Any) -> None:
         if location.depth <= 0:
             self.mutable.append(value)
+            self._holder_names[id(value)] = location.name
         stride = max(1, math.ceil(len(value) / MAX_ENTRIES))
         if stride > 1:
             location = location._replace(name="")
@@ -334,6 +340,7 @@ class CapturedValues:
                 if is_own:
                     self._waiting.append((ValueLocation(name, name), cell.cell_contents))
                     self.mutable.append(cell)
+                    self._holder_names[id(cell)] = name
                 else:
                     self._waiting.append((inside, cell.cell_contents))
         if is_own:

@@ -48,17 +48,18 @@ class SourceCode:
     Attributes:
         digests: One for each module. Comments, docstrings, layout and a machine's paths do not change it.
         texts: The string constants, among which are the names of the environment variables that the code reads.
+        trees: Those of the modules that are not too large to parse.
     """
 
     def __init__(self, files: dict[str, str] | None = None, parsed_bytes: int = PARSED_BYTES) -> None:
         """The default is the modules that this process has imported."""
         self.digests: dict[str, str] = {}
         self.texts: set[str] = set()
+        self.trees: list[ast.AST] = []
         if files is None:
             files = _imported()
-            self.digests = {
-                name: short_digest("\0".join(self._words(code))) for name, code in notebook_code().items()
-            }
+            for name, code in notebook_code().items():
+                self._add(name, code)
         large = _large_packages(files, parsed_bytes)
         waiting = list(files.items())
         for name, file in waiting:
@@ -66,11 +67,15 @@ class SourceCode:
             if tree is None:
                 self.digests[name] = short_digest(_content(file).replace(b"\r\n", b"\n"))
                 continue
-            self.digests[name] = short_digest("\0".join(self._words(tree)))
+            self._add(name, tree)
             for other, path in _imported_later(tree, name, Path(file)):
                 if other not in files and other not in sys.modules:
                     files[other] = path
                     waiting.append((other, path))
+
+    def _add(self, name: str, tree: ast.AST) -> None:
+        self.digests[name] = short_digest("\0".join(self._words(tree)))
+        self.trees.append(tree)
 
     def _words(self, tree: ast.AST) -> Iterator[str]:
         """Unlike `ast.dump`, this gives the same words in every release of Python."""

@@ -3,6 +3,7 @@
 A VAE may raise the weight of a penalty by `self.calls += 1`. Each of three workers makes a third of the calls, so the
 weight would reach a third of its value. The same holds for a global variable, and for the count by which a collator
 follows a curriculum. A counter for a log does no harm, so the trial moves each one far ahead and computes again.
+Code that cannot be tried is watched in its first steps instead.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from typing import Any, NamedTuple
 import torch
 
 from anabranch.inspection.captured_values import CapturedValues
+from anabranch.inspection.computed_names import advanced_names
+from anabranch.inspection.source_code import SourceCode
 from anabranch.trials.fixed_noise import training_without_dropout
 from anabranch.trials.independence import TOLERANCE
 from anabranch.trials.probe import HasOutput, can_probe, without_trace
@@ -29,6 +32,7 @@ log = logging.getLogger("anabranch.worker")
 CALLS_AHEAD = 1_000_003  # Any warm-up has ended by then, and as a prime it is due for no periodic action.
 MAX_LIST_ITEMS = 4  # A short list may stand in for a variable, as in `calls = [0]`.
 MAX_TABLE_ITEMS = 4096  # A larger dictionary is data.
+WATCHED_STEPS = 2  # The first may only create the variable.
 
 
 class _Number(NamedTuple):
@@ -48,11 +52,12 @@ def numbers_in(captured: CapturedValues, *, with_tensors: bool = True) -> Number
     found = {}
     for holder in captured.mutable:
         for key, value, assign in _entries(holder):
+            name = key if isinstance(key, str) else captured.name_of(holder)
             if type(value) in (int, float):
-                found[id(holder), key] = _Number(key if isinstance(key, str) else "", value, assign)
+                found[id(holder), key] = _Number(name, value, assign)
             elif with_tensors and type(value) is torch.Tensor and value.numel() == 1 and not value.is_meta:
                 number = value.item()
-                found[id(holder), key] = _Number(str(key), number, partial(_assign_tensor, assign, value))
+                found[id(holder), key] = _Number(name, number, partial(_assign_tensor, assign, value))
     return found
 
 
@@ -81,10 +86,15 @@ def changes(before: Numbers, after: Numbers) -> dict[tuple[int, object], float]:
     }
 
 
-def counter_in(model: torch.nn.Module, call: Callable[[], Any], captured: CapturedValues) -> str:
-    """Describe a counter on which the result of a `call` depends, or return "". All effects are undone."""
-    if not captured.has_project_code or not can_probe(model, captured):
+def counter_in(model: torch.nn.Module, call: Callable[[], Any], captured: CapturedValues) -> str | None:
+    """Describe a counter on which the result of a `call` depends, or return "". All effects are undone.
+
+    Returns None if the call cannot be tried.
+    """
+    if not captured.has_project_code:
         return ""
+    if not can_probe(model, captured):
+        return None
     trial = _CounterTrial(model, call, captured)
     try:
         usual, counters = trial.find_counters()
@@ -93,7 +103,34 @@ def counter_in(model: torch.nn.Module, call: Callable[[], Any], captured: Captur
             return f"`{name}`" if name else "a variable"
     except (Exception, HasOutput) as error:  # The script's own code may raise anything.
         log.debug("cannot try the counters of the loss: %r", error)
+        return None
     return ""
+
+
+class CounterWatch:
+    """Looks for a counter in real steps, for code that cannot be tried. Call `after_step` until it `is_done`.
+
+    Without a trial, nothing shows that a number is harmless. Each one therefore counts that a step changes, and that
+    the source computes with.
+    """
+
+    def __init__(self, captured: CapturedValues) -> None:
+        self._names = advanced_names(SourceCode().trees) if captured.has_project_code else set()
+        self._captured = captured
+        self._steps = 0
+        self._before = numbers_in(captured) if self._names else {}
+
+    @property
+    def is_done(self) -> bool:
+        return not self._names or self._steps >= WATCHED_STEPS
+
+    def after_step(self) -> str:
+        """Describe a counter that this step has advanced, or return ""."""
+        self._steps += 1
+        now = numbers_in(self._captured) if self._names else {}
+        changed = self._names.intersection(now[place].name for place in changes(self._before, now))
+        self._before = now
+        return f"`{min(changed)}`" if changed else ""
 
 
 class _CounterTrial(NamedTuple):

@@ -1,11 +1,16 @@
 """A counter matters only if the loss depends on it, and its trial leaves no trace."""
 
+import ast
+from types import SimpleNamespace
+
 import pytest
 import torch
 
 from anabranch.inspection import captured_values
 from anabranch.inspection.captured_values import CapturedValues
-from anabranch.trials.counters import counter_in
+from anabranch.inspection.computed_names import advanced_names
+from anabranch.trials import counters
+from anabranch.trials.counters import CounterWatch, counter_in
 
 global_calls = 0
 settings = {"temperature": 1.0}
@@ -71,5 +76,45 @@ def test_a_collators_curriculum_in_a_closure_is_found():
         batches += 1
         return {"input_ids": torch.ones(2, 64, dtype=torch.long)[:, : 8 + batches // 100]}
 
-    assert counter_in(torch.nn.Module(), collate, CapturedValues({"the collator": collate})) == "a variable"
+    assert counter_in(torch.nn.Module(), collate, CapturedValues({"the collator": collate})) == "`batches`"
     assert batches == 0
+
+
+@pytest.mark.parametrize(
+    ("code", "names"),
+    [
+        ("self.calls += 1; beta = min(1, self.calls / 1000)", {"calls"}),
+        ("state['t'] = max(0.1, state['t'] * 0.99); out = logits / state['t']", {"t"}),
+        ("calls[0] += 1; weight = math.log(calls[0])", {"calls"}),
+        ("self.ramp.add_(0.01); loss = error * self.ramp", {"ramp"}),
+        ("n += 1\nif n > 100:\n    loss = error + penalty", {"n"}),
+        ("n += 1; print(n); self.log('calls', n); name = f'{n}.png'", set()),
+        ("self.total += error.item(); self.count += 1; mean = 100 * self.total / self.count", set()),
+        ("n += 1\nif n % 5 == 0:\n    generator.step()", set()),
+        ("if shown < 3:\n    print(text)\n    shown += 1", set()),
+        ("self.mean = 0.9 * self.mean + 0.1 * error", set()),
+    ],
+)
+def test_the_source_shows_which_counts_it_computes_with(code, names):
+    assert advanced_names([ast.parse(code)]) == names
+
+
+def test_a_model_that_cannot_be_tried_is_watched_in_its_steps(monkeypatch):
+    source = SimpleNamespace(trees=[ast.parse("calls += 1; other += 1; weight = calls + other")])
+    monkeypatch.setattr(counters, "SourceCode", lambda: source)
+    model = Counting()
+    model.other = 0
+    model.memory = torch.nn.GRU(2, 2)
+
+    def loss():
+        return model(torch.ones(4)) * model.calls
+
+    captured = CapturedValues({"the loss": loss})
+    assert counter_in(model, loss, captured) is None
+    watch = CounterWatch(captured)
+    found = []
+    while not watch.is_done:
+        model.calls += 1
+        model.last_loss += 0.5
+        found.append(watch.after_step())
+    assert found == ["", "`calls`"]

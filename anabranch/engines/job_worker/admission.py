@@ -32,7 +32,7 @@ from anabranch.identity.script import Script
 from anabranch.inspection.captured_values import CapturedValues
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.spec import RunSpec
-from anabranch.trials.counters import counter_in
+from anabranch.trials.counters import CounterWatch, counter_in
 from anabranch.trials.dataset_reads import is_stateful
 from anabranch.trials.independence import Examples, LossTrial
 from anabranch.workers.common.notes import rank_and_size, show
@@ -223,23 +223,28 @@ class Admission:
             self.source, self._own_recipe.batch, model, setting, divisible, whole_steps=script.whole_steps
         )
 
-    def find_counter(self) -> str:
-        """Describe a count of the script's calls on which its loss or its batches depend, or return ""."""
+    def find_counter(self) -> str | CounterWatch:
+        """Describe a count of the script's calls on which its loss or its batches depend, or return "".
+
+        If only real steps can show that, return the watch for them.
+        """
         script = self._script
         if script.own_data or script.draws is not None:  # A site makes all calls, and a data function has no order.
             return ""
         loader = plain_loader(script.loader)
-        if script.loss is None or script.has_standard_loss or rank_and_size()[1] > 1:
-            if not isinstance(self.source, DatasetSource):  # Every worker collates all batches of a stream.
-                return ""
-            collator = CapturedValues({"the collator": loader.collate_fn}, [loader.dataset])
-            return counter_in(torch.nn.Module(), self._trial_batch(), collator)
-        model = self._session._model
-        loss = script.loss
-        roots = {"the model": model, "the collator": loader.collate_fn, **script.holds}
-        captured = CapturedValues(roots, [loader.dataset, *model.parameters()])
         batch = self._trial_batch()
-        return counter_in(model, lambda: loss(batch()), captured)
+        roots = {"the collator": loader.collate_fn}
+        captured = CapturedValues(roots, [loader.dataset])
+        # Every worker collates all batches of a stream.
+        found = counter_in(torch.nn.Module(), batch, captured) if isinstance(self.source, DatasetSource) else ""
+        loss = script.loss
+        if not found and (script.has_own_step or (loss is not None and not script.has_standard_loss)):
+            model = self._session._model
+            roots |= {"the model": model, **script.holds}
+            captured = CapturedValues(roots, [loader.dataset, *model.parameters()])
+            is_alone = rank_and_size()[1] == 1  # A loss may need all ranks.
+            found = counter_in(model, lambda: loss(batch()), captured) if loss is not None and is_alone else None
+        return found or (CounterWatch(captured) if found is None or script.has_own_step else "")
 
     def _trial_batch(self) -> Callable[[], Any]:
         """Return a function that collates the same micro-batch in each call. It reads the dataset only once."""

@@ -18,6 +18,7 @@ from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSamp
 from anabranch.engines.refusal import refuse, skips_guards
 from anabranch.hook.brief import brief_run
 from anabranch.identity.script import Script
+from anabranch.trials.counters import CounterWatch
 from anabranch.workers.common.compilation import without_compilation
 from anabranch.workers.model.dataflow import UNNAMED, Dataflow
 from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
@@ -80,6 +81,7 @@ class MemoryGuard:
         self._worker = worker
         self._name = name
         self._counter = ""
+        self._watch: CounterWatch | None = None
         self._has_stepped = False
         holds = worker.script.holds
         self._search = MemorySearch(holds.get("the module", model), holds.get("the trainer"), stack)
@@ -89,9 +91,16 @@ class MemoryGuard:
         if may_carry and worker.known(FACT) is not None:
             _claim_for_memory(worker, name)
 
-    def note_counter(self, counter: str, *, is_first_step: bool) -> None:
-        """The script's training depends on this `counter` of its calls. All counters begin equal."""
-        if not self._worker.on_rank_0(skips_guards):
+    def note_counter(self, counter: str | CounterWatch, *, is_first_step: bool) -> None:
+        """The training depends on this count of the script's calls, or on any that the watch finds.
+
+        All counters begin equal, so every worker may make the job's first step.
+        """
+        if self._worker.on_rank_0(skips_guards):
+            return
+        if isinstance(counter, CounterWatch):
+            self._watch = counter
+        else:
             self._counter = counter
         if not is_first_step:
             self._claim_for_counter()
@@ -102,6 +111,11 @@ class MemoryGuard:
             obstacle = f"depends on {counter}, a count of its own calls"
             _claim_job(self._worker, self._name, obstacle, "compute that value from the number of the step")
 
+    def _watch_step(self, watch: CounterWatch) -> None:
+        self._counter, is_done = self._worker.on_rank_0(lambda: (watch.after_step(), watch.is_done))
+        if self._counter or is_done:
+            self._watch = None
+
     def begin_step(self, batches: list[Any]) -> None:
         self._has_stepped = True
         if self._is_searching and self._search.begin_step(batches):
@@ -111,6 +125,9 @@ class MemoryGuard:
         """Call this as late as possible, since a script may store its memory after the optimizer's step."""
         self.stop_tracing()
         if self._has_stepped:
+            self._has_stepped = False
+            if self._watch is not None:
+                self._watch_step(self._watch)
             self._claim_for_counter()
         if self._is_searching and self._search.has_compared:
             memories = self._worker.on_rank_0(lambda: self._search.memories)

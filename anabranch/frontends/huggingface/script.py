@@ -14,6 +14,7 @@ from anabranch.frontends.trainers.independence import trainer_independence
 from anabranch.hook.options import with_launch_options
 from anabranch.identity.configuration import configuration_of
 from anabranch.identity.script import Script
+from anabranch.inspection.captured_values import is_own_class
 from anabranch.workers.common.patching import replace
 
 # The outline has these under other names, which do not depend on the release of transformers.
@@ -33,12 +34,16 @@ def script_of(trainer: Any, own_data: bool) -> Script:
     warmup = {"warmup": f"{max(args.warmup_steps or 0, getattr(args, 'warmup_ratio', None) or 0):g}"}
     seed = args.seed if args.data_seed is None else args.data_seed
     divisible = trainer_independence(trainer, loader, partial(_loss, trainer))
+    # Trainers that prepare their inputs themselves generate them, which takes long and may involve a server.
+    generates = type(trainer)._prepare_inputs is not Trainer._prepare_inputs
+    has_own_step = any(is_own_class(kind) and "training_step" in vars(kind) for kind in type(trainer).__mro__)
     return Script(
         loader,
         trainer.state.max_steps,
         args.gradient_accumulation_steps,
         divisible=divisible,
         has_standard_loss=divisible is True,
+        has_own_step=has_own_step or generates,
         whole_steps=shares_generations(args),
         groups=groups_of(trainer, loader),
         own_data=with_launch_options(own_data=own_data)["own_data"],
@@ -55,8 +60,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         precision=f"{trainer.accelerator.mixed_precision} {args.tf32} {args.use_liger_kernel}",
         adapts_batch=args.auto_find_batch_size,
         holds={"the trainer": trainer},
-        # Trainers that prepare their inputs themselves generate them, which takes long and may involve a server.
-        loss=partial(_loss, trainer) if type(trainer)._prepare_inputs is Trainer._prepare_inputs else None,
+        loss=None if generates else partial(_loss, trainer),
     )
 
 

@@ -112,6 +112,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
             "the validation": [trainer.val_dataloaders, trainer.val_check_interval, trainer.limit_val_batches],
         },
         loss=partial(loss_of, trainer) if module.automatic_optimization else None,
+        has_own_step=not module.automatic_optimization,
     )
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import inspect
 import multiprocessing
+import textwrap
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -12,10 +15,12 @@ import pytest
 import pytorch_lightning as lightning
 import torch
 
+from anabranch.engines.job_worker import memory_guard
 from anabranch.engines.job_worker.worker import JobWorker
 from anabranch.errors import UsageError
 from anabranch.frontends.lightning.callback import AnabranchCallback, _by_name, _model_of
 from anabranch.frontends.trainers import callback_base
+from anabranch.trials import counters
 from anabranch.workers.common.notice import ShutdownNotice
 from tests.support.harness import bench, make_spec
 from tests.support.planned_launch import write
@@ -301,6 +306,29 @@ async def test_local_steps_stop_a_script_whose_change_of_its_model_they_cannot_f
         with stops, AnabranchCallback(run.url, share_job=True) as callback:
             await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=2).fit, module, data)
     assert problem or module.global_step == 8
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+async def test_a_counter_under_manual_optimization_leaves_the_job_to_one_worker(
+    run_url, run_name, tmp_path, monkeypatch, is_used
+):
+    class Manual(Module):
+        def training_step(self, batch, _):
+            self.optimizers().zero_grad()
+            self.manual_backward(self.net(batch).square().mean() * min(1, self.ramp))
+            self.optimizers().step()
+            self.ramp += 0.01 * is_used
+
+    module, obstacles = Manual(), []
+    module.automatic_optimization, module.ramp = False, 0.1
+    source = SimpleNamespace(trees=[ast.parse(textwrap.dedent(inspect.getsource(Manual)))])
+    monkeypatch.setattr(counters, "SourceCode", lambda: source)
+    monkeypatch.setattr(memory_guard, "_claim_job", lambda worker, name, obstacle, remedy: obstacles.append(obstacle))
+    data = torch.utils.data.DataLoader([torch.ones(2)] * 4)
+    async with bench(run_url, spec_of(run_name)) as run:
+        with AnabranchCallback(run.url, share_job=True) as callback:
+            await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=1).fit, module, data)
+    assert obstacles == ["depends on `ramp`, a count of its own calls"] * is_used
 
 
 class Rows(torch.utils.data.IterableDataset):
