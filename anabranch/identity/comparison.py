@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from anabranch.inspection.machine import SCRIPT, plain_name
-from anabranch.queue.protocol.host import ALIAS, Input, Outline
+from anabranch.queue.protocol.host import ALIAS, SIDE_INPUT, Input, Outline
 from anabranch.workers.model.samples import are_two_draws, unequal
 
 #: - `experiment`: the script would train another model.
@@ -173,8 +173,11 @@ class _Comparison:
         """Name what may differ between a job's machines, although it may change what one machine trains alone."""
         ours = self._ours
         theirs = self._theirs
-        if "libraries" in _changed(ours.details, theirs.details):
-            yield "the installed libraries are not those of JOB"
+        for name in _changed(ours.details, theirs.details):
+            if name == "libraries":
+                yield "the installed libraries are not those of JOB"
+            elif name.startswith(SIDE_INPUT):
+                yield _contrast(name.removeprefix(SIDE_INPUT), "", "")
         if _are_known_to_differ(ours.micro_batch, theirs.micro_batch):
             yield _contrast("the micro-batch", f"{ours.micro_batch:,}", f"{theirs.micro_batch:,}")
 

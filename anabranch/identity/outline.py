@@ -22,6 +22,7 @@ from anabranch.identity.configuration import configuration_of, group_settings, o
 from anabranch.identity.dataset import DatasetSummary, summary_of
 from anabranch.identity.inputs import inputs_of
 from anabranch.identity.script import Script
+from anabranch.identity.side_inputs import side_inputs
 from anabranch.inspection.captured_values import CapturedValues
 from anabranch.inspection.content import Content
 from anabranch.inspection.machine import short_digest
@@ -59,6 +60,9 @@ def outline_of(
     inputs = inputs_of(sys.argv[1:], source.texts, local | dict(script.local))
     description = described(model)
     launch = launched() or LaunchOptions("")
+    details = _details(description)
+    if not (script.is_unchanged_loop or script.own_data or launch.are_alike):  # These get no earlier launch's job.
+        details |= side_inputs(inputs, source, launch.ignore)
     weights = _weights(model, script.precision)
     if not script.has_own_weights:
         weights |= {"trained": {}, "weights": ""}
@@ -73,7 +77,7 @@ def outline_of(
         own_data=script.own_data,
         settings=_bounded(_settings(script, optimizers)),
         configuration=_bounded(_configuration(script, description, optimizers) | _dropout(model)),
-        details=_bounded(_details(description)),
+        details=_bounded(details),
         arguments=digest(sys.argv[1:]),
         code=_bounded(source.digests),
         inputs=_bounded_inputs(inputs),

@@ -1,5 +1,6 @@
 """Outlines of small scripts, made in the test's own process."""
 
+import ast
 import os
 import sys
 from functools import cache
@@ -51,7 +52,7 @@ def unsealed(
 ):
     """The modules, arguments and threads of pytest are not the script's."""
     model = model or network()
-    source = SimpleNamespace(digests={"the script": "0"}, texts=set(environment))
+    source = SimpleNamespace(digests={"the script": "0"}, texts=set(environment), trees=[ast.parse("")])
     with (
         patch("anabranch.identity.outline.SourceCode", lambda parsed_bytes: source),
         patch.object(sys, "argv", ["train.py", *words.split()]),

@@ -62,6 +62,11 @@ ALTERING = {
     "one label": Change(edit=("data/rows.csv", row, f"{row.rpartition(',')[0]},3{size()}")),
     "two rows swapped": Change(edit=("data/rows.csv", f"{ROWS[39]}\n{ROWS[40]}", f"{ROWS[40]}\n{ROWS[39]}")),
 }
+#: The script's objects do not show these, so they may also be a machine's own.
+HIDDEN = {
+    "a setting of a library": Change("--digits 1"),
+    "a file that is read late": Change(edit=("late.dat", "0.2", "0.9")),
+}
 HARMLESS = {
     "nothing but the folder": Change(),
     **{
@@ -83,6 +88,7 @@ def tried(front_end, change, folder):
     shutil.copytree(Path(__file__).parent / "project", folder, ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "data").mkdir()
     (folder / "data/rows.csv").write_text("\n".join(ROWS))
+    (folder / "late.dat").write_text("0.1 " * 100 + "0.2")
     (folder / "settings.json").write_text(json.dumps(SETTINGS))
     if change.edit:
         file, old, new = change.edit
@@ -105,7 +111,9 @@ def tried(front_end, change, folder):
                 stderr=log,
             )
         assert process.wait(300) == 0, (folder / "log").read_text()
-    return Outline.model_validate_json((folder / "outline.json").read_text()), torch.load(folder / "weights.pt")
+        if not before:  # The script names this file, so it would count as an input.
+            (folder / "weights.pt").rename(folder / "alone.pt")
+    return Outline.model_validate_json((folder / "outline.json").read_text()), torch.load(folder / "alone.pt")
 
 
 @pytest.fixture(scope="module")
@@ -140,6 +148,14 @@ def test_a_change_that_alters_the_model_gives_a_new_job(unchanged, front_end, na
 
 
 @pytest.mark.processes
+@on_front_ends(HIDDEN)
+def test_a_change_that_may_alter_the_model_trains_a_finished_job_again(unchanged, front_end, name, tmp_path):
+    (first, before), (outline, weights) = unchanged(front_end), tried(front_end, HIDDEN[name], tmp_path / "project")
+    assert (weights - before).abs().max() > 1e-4
+    assert decisions(outline, first)[-1].action == "next"
+
+
+@pytest.mark.processes
 @on_front_ends(HARMLESS)
 def test_a_harmless_change_joins(unchanged, front_end, name, tmp_path):
     (first, before), (outline, weights) = unchanged(front_end), tried(front_end, HARMLESS[name], tmp_path / "project")
@@ -147,6 +163,6 @@ def test_a_harmless_change_joins(unchanged, front_end, name, tmp_path):
     assert (bool(outline.losses), outline.unchecked) == (front_end != "loop", [])
     assert outline.seeds_its_model == (front_end == "trainer"), "the others report that seed as a setting"
     found = decisions(outline, first)
-    # A loss with in-batch negatives would depend on the micro-batch, so a finished job is trained again.
-    after_the_end = "next" if name == "a smaller micro-batch" else "join"
+    # Only the weights show that these are harmless, so a finished job is trained again.
+    after_the_end = "next" if name in ("a smaller micro-batch", "--rate=1e-2", "--readers 1") else "join"
     assert [one.action for one in found] == ["join", "join", after_the_end], found[-1].says

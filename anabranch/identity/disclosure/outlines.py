@@ -17,7 +17,7 @@ from anabranch.identity.comparison import OF_THE_DATASET, WHOLE_FILE, short_name
 from anabranch.identity.disclosure.keys import Key, key_of, machine_key
 from anabranch.identity.disclosure.schema import OUTLINE, is_known_setting, is_omitted
 from anabranch.inspection.machine import HARDWARE, SCRIPT, is_local, plain_name, short_digest
-from anabranch.queue.protocol.host import ALIAS, Input, Outline
+from anabranch.queue.protocol.host import ALIAS, SIDE_INPUT, Input, Outline
 
 OMITTED = "omitted"
 
@@ -53,7 +53,7 @@ class Sealer:
                 outline.configuration
                 | {name: setting for name, setting in settings.items() if not is_known_setting(name)}
             ),
-            details={name: older.id if name == "source" else detail for name, detail in outline.details.items()},
+            details=dict(self._detail(name, detail, older) for name, detail in outline.details.items()),
             code={
                 name if name == SCRIPT else self._alias("a module", name): key.digest(digest)
                 for name, digest in outline.code.items()
@@ -86,6 +86,11 @@ class Sealer:
 
     def revealed(self, text: str) -> str:
         return ALIAS.sub(lambda alias: self.glossary.get(alias[0], alias[1]), text)
+
+    def _detail(self, name: str, detail: str, older: Key) -> tuple[str, str]:
+        if name.startswith(SIDE_INPUT):
+            return SIDE_INPUT + self._alias("an input", name.removeprefix(SIDE_INPUT)), self._key.digest(detail)
+        return name, older.id if name == "source" else detail
 
     def _settings(self, settings: Mapping[str, str]) -> dict[str, str]:
         sealed = {}

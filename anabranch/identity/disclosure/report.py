@@ -21,9 +21,8 @@ def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, 
     words = {alias: text.partition(", which")[0] for alias, text in sealer.glossary.items()}
     known = {name: value for name, value in (sent.configuration | sent.settings).items() if name not in words}
     sizes = {"steps": sent.steps, "batch": sent.batch, "examples": sent.examples, "parameters": sent.parameters}
-    names = {"machine": socket.gethostname()} | {
-        name: detail for name, detail in sent.details.items() if name not in ("source", "libraries")
-    }
+    names = {"machine": socket.gethostname()}
+    names |= {name: sent.details[name] for name in ("model", "script") if name in sent.details}
     names |= {f"the model's {part}": description[part] for part in ("name", "processor") if part in description}
     omitted = [words[alias] for alias, entry in sent.inputs.items() if entry.digest == OMITTED]
     hidden = [words[alias] for alias, entry in sent.inputs.items() if entry.digest != OMITTED]

@@ -82,6 +82,9 @@ class Notice(_HostMessageBase):
 Role = Literal["value", "word", "path", "machine"]
 
 
+SIDE_INPUT = "#"  # begins the name of such an entry of `Outline.details` (`identity/side_inputs.py`)
+
+
 class Input(_HostMessageBase):
     """One input of a script, for comparing scripts: an argument, a variable or an entry of a settings file."""
 
@@ -128,7 +131,7 @@ class Outline(_HostMessageBase):
     losses: dict[Text, float] = {}  # by the examples that were probed
     settings: dict[Text, Text] = {}  # that the list of jobs shows
     configuration: dict[Text, Text] = {}  # all other settings
-    details: dict[Text, Text] = {}  # the names of the script and its model
+    details: dict[Text, Text] = {}  # the names of the script and its model, and digests of its side inputs
     code: dict[Text, Text] = {}  # digests, by module
     inputs: dict[Text, Input] = {}
     # Digests of what the training can read. "!" begins that of a number or choice which the project's code names,

@@ -1,6 +1,7 @@
 """A user's script with arguments, an environment, a settings file, modules and data files."""
 
 import argparse
+import decimal
 import json
 import logging
 import multiprocessing
@@ -36,6 +37,7 @@ for option, default in {
     "settings": "settings.json",
     "out": "out",
     "tag": "none",
+    "digits": 9,
     "readers": 0,
     "device": "cpu",
 }.items():
@@ -47,6 +49,7 @@ SHIFT = float(os.environ.get("LABEL_SHIFT", "0"))
 logging.getLogger("train").info(
     "%s %s %s %s", os.environ.get("RUN_NOTES"), args.tag, settings["comment"], "/scratch/first"
 )
+decimal.getcontext().prec = args.digits
 WEIGHT, LATE_FROM, BEGAN = settings["loss"]["weight"], settings["late_from"], time.time()
 
 
@@ -65,6 +68,7 @@ class Network(torch.nn.Module):
 
             loss = loss + WEIGHT * late.term(outputs, args.late_loss) + args.late_penalty * outputs.mean()
             loss = loss + float(os.environ.get("LATE_BONUS", "0")) * outputs.mean()
+            loss = loss + float(decimal.Decimal(Path("late.dat").read_text().split()[-1]) / 3) * outputs.mean()
         return {"loss": loss}
 
 
