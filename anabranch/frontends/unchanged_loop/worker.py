@@ -19,7 +19,7 @@ from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass, sc
 from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
-from anabranch.frontends.unchanged_loop.patches.triggers import SyncTrigger, watch_triggers
+from anabranch.frontends.unchanged_loop.patches.triggers import SyncTrigger, watch_exports, watch_triggers
 from anabranch.frontends.unchanged_loop.states import LoopEvent, StepState, TrackedBatch, count_turns
 
 MAX_HELD_STEPS = 16  # Updates are exchanged after so many steps, even if the script may still hold a graph.
@@ -58,6 +58,7 @@ class LoopWorker:
         for optimizer in loop.trained.optimizers:
             parts.stack.enter_context(optimizer.register_step_post_hook(post_hook))
         watch_triggers(set(map(id, loop.trained.holders)), set(map(id, loop.trained.parts)), self, parts.stack)
+        watch_exports(parts.store.parameters, self, parts.stack)
 
     @property
     def is_open(self) -> bool:

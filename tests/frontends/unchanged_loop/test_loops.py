@@ -52,6 +52,18 @@ def test_sums_over_unequal_slices_of_a_rebuilt_loader_are_scaled_to_the_whole_ba
     assert replayed.merges > 0
 
 
+@with_local_steps
+def test_weights_that_leave_as_arrays_or_lists_are_the_jobs(machines, tmp_path):
+    machines.together("exported", "")
+    machines.all_succeed()
+    wait_until_sync(lambda: "the job has ended" in machines.host.log.read_text(), "the host has stored the model")
+    result = CliRunner().invoke(app, ["export", str(machines.host.directory), str(tmp_path / "exported")])
+    assert result.exit_code == 0, result.output
+    stored = load_file(tmp_path / "exported/model.safetensors")
+    for name in "ab":
+        assert machines.notes(name, "exported") == [[stored["0.weight"].tolist(), stored["2.weight"].tolist()]]
+
+
 def test_a_sum_that_is_declared_as_a_mean_gets_whole_batches(machines):
     machines.together("summed", "mean")
     machines.all_succeed()

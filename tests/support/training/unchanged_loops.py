@@ -176,6 +176,15 @@ def epochs():
     evaluate(average)
 
 
+def exported():
+    """It ends within a pass, and neither evaluates nor saves. The first export is a copy, as one from a GPU is."""
+    model, optimizer, loader = usual()
+    for epoch in range(4):
+        for batch in itertools.islice(loader, 17 if epoch == 3 else None):
+            step(model, optimizer, batch)
+    machine.note(exported=[model[0].weight.detach().clone().numpy().tolist(), model[2].weight.tolist()])
+
+
 def push(epoch):
     """A push that is really made fails at once, because the Hub's client is offline."""
     import huggingface_hub

@@ -98,6 +98,11 @@ def _is_observing() -> bool:
     return _thread.is_on_stack and not _thread.is_in_operation
 
 
+def is_in_script() -> bool:
+    """Whether the script's own code is running, and not that of a module, a loader, an optimizer or Anabranch."""
+    return not _thread.depth and not _thread.is_in_operation
+
+
 def is_in_kernel() -> bool:
     """Whether the reported operation is a part of an autograd function, which will be reported afterwards."""
     return _thread.functions > 0

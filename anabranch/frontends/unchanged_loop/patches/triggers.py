@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from enum import Enum, auto
 from functools import partial, wraps
@@ -11,8 +13,10 @@ from importlib import import_module
 from typing import Any, Protocol
 
 import torch
+from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves
 
+from anabranch.frontends.unchanged_loop.patches.operations import is_in_script, unobserved
 from anabranch.queue.past.store import make_room
 from anabranch.workers.common.patching import replace
 
@@ -29,6 +33,7 @@ class SyncTrigger(Enum):
     LOAD_STATE_DICT = auto()
     STATE_DICT = auto()
     SAVE = auto()
+    EXPORT = auto()  # A parameter, or a copy of it, becomes an array or a list.
 
 
 class TriggerObserver(Protocol):
@@ -97,6 +102,41 @@ def watch_triggers(holders: set[int], parts: set[int], observer: TriggerObserver
     replace(stack, torch.nn.Module, "train", watching_train)
     replace(stack, torch, "save", watching_save)
     _watch_safetensors(observer, stack)
+
+
+def watch_exports(parameters: Iterable[torch.Tensor], observer: TriggerObserver, stack: ExitStack) -> None:
+    """Report `weight.detach().cpu().numpy()` until `stack` closes. That copy then gets the weights of the pause."""
+    by_shape = defaultdict[torch.Size, list[torch.Tensor]](list)
+    for parameter in parameters:
+        if not is_lazy(parameter) and parameter.ndim:  # A single number is only logged.
+            by_shape[parameter.shape].append(parameter)
+    thread = threading.current_thread()
+
+    def before_export(tensor: torch.Tensor) -> None:
+        for parameter in by_shape[tensor.shape] if tensor.is_floating_point() else ():
+            if torch.equal(tensor, parameter.detach().to(tensor)):
+                observer.on_trigger(SyncTrigger.EXPORT)
+                merged = parameter.detach().to(tensor)
+                if not torch.equal(tensor, merged):
+                    with torch.inference_mode(tensor.is_inference()):
+                        tensor.copy_(merged)
+                return
+
+    def watch_method(name: str) -> None:
+        method = getattr(torch.Tensor, name)
+
+        @wraps(method)
+        def watching(tensor: torch.Tensor, *args: Any, **named: Any) -> Any:
+            is_scripts = not torch.compiler.is_compiling() and threading.current_thread() is thread and is_in_script()
+            if is_scripts and tensor.layout is torch.strided and tensor.shape in by_shape:
+                with unobserved():
+                    before_export(tensor.detach())
+            return method(tensor, *args, **named)
+
+        replace(stack, torch.Tensor, name, watching)
+
+    watch_method("numpy")
+    watch_method("tolist")
 
 
 def _make_room_for(saved: Any) -> None:
