@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
@@ -24,6 +25,38 @@ def advanced_names(trees: Sequence[ast.AST]) -> set[str]:
     advanced = {name for tree in trees for node in ast.walk(tree) if (name := _advanced_by(node))}
     is_harmless = partial(_is_harmless_count, advanced)
     return advanced & {name for tree in trees for name in _computed_with(tree, is_harmless)}
+
+
+def names_behind_losses(trees: Sequence[ast.AST]) -> set[str]:
+    """Return the names from which the code computes whatever it passes to `backward`, also through an `if`."""
+    sources = defaultdict[str, set[str]](set)
+    for node in (node for tree in trees for node in ast.walk(tree)):
+        match node:
+            case ast.Call(func=ast.Attribute(attr="backward")):
+                sources["backward"] |= _names_in(node)
+            case ast.Assign(value=value) | ast.AugAssign(value=value):
+                for name in _assigned_by(node):
+                    sources[name].update(_computed_with(value, _is_period))
+            case ast.If(test=test):
+                for name in (name for line in (*node.body, *node.orelse) for name in _assigned_by(line)):
+                    sources[name].update(_computed_with(test, _is_period))
+    found = ["backward"]
+    for name in found:
+        found += sources.pop(name, set()) - {""}
+    return set(found)
+
+
+def _assigned_by(statement: ast.AST) -> list[str]:
+    match statement:
+        case ast.Assign(targets=targets):
+            return [_name_of(one) for target in targets for one in getattr(target, "elts", [target])]
+        case ast.AugAssign(target=target):
+            return [_name_of(target)]
+    return []
+
+
+def _is_period(node: ast.AST) -> bool:
+    return isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mod)
 
 
 def _name_of(node: ast.AST) -> str:
@@ -77,10 +110,10 @@ def _is_log(node: ast.AST) -> bool:
 
 def _is_harmless_count(advanced: set[str], node: ast.AST) -> bool:
     match node:
-        case ast.JoinedStr() | ast.BinOp(op=ast.Mod()):
+        case ast.JoinedStr():
             return True
         case ast.BinOp(op=ast.Div(), left=total, right=count):
             return bool(_names_in(total) & advanced and _names_in(count) & advanced)
         case ast.If(body=[ast.Expr(), *_] as body, orelse=[]):  # It shows only the first few calls.
             return any(map(_is_log, body)) and all(_is_log(line) or _advanced_by(line) for line in body)
-    return _is_log(node)
+    return _is_log(node) or _is_period(node)

@@ -2,6 +2,7 @@
 
 import ast
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch.optim import lr_scheduler
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.frontends.share_loop.guards import own_counts
 from tests.support.training.scripted_run import parts, train
 
 
@@ -128,6 +130,26 @@ def test_a_value_that_follows_the_workers_own_passes_leaves_the_job_to_one(scrip
         train(model, optimizer, *job.batches())
     assert run.counters == counters
     assert last is None or beta == pytest.approx(last), "the rehearsal has left no trace"
+
+
+@pytest.mark.parametrize(
+    ("code", "counters"),
+    [
+        ("weight = min(1, passes / 1000); loss = error + weight * penalty; loss.backward()", ["`passes`"]),
+        ("if passes > 500:\n    loss += penalty\nscaler.scale(loss).backward()", ["`passes`"]),
+        ("if passes % 10 == 0:\n    loss += penalty\nloss.backward(); speed = passes / seconds", []),
+    ],
+)
+def test_a_whole_number_counts_only_if_the_loss_is_computed_from_it(scripted, monkeypatch, code, counters):
+    monkeypatch.setattr(own_counts, "SourceCode", lambda: SimpleNamespace(trees=[ast.parse(code)]))
+    run = scripted(range(8), company=False)
+    model, optimizer, loader = parts()
+    job = anabranch.share(model, optimizer, loader, steps=8)
+    passes = 0
+    for _ in job.steps():
+        passes += 1
+        train(model, optimizer, *job.batches())
+    assert (run.counters, passes) == (counters, 8)
 
 
 def test_a_logged_rate_is_no_count_of_the_workers_own(scripted):

@@ -1,6 +1,6 @@
 """Finds a value that a loop advances by its own passes, such as `beta += 0.001`, instead of by `job.step`.
 
-Each of three workers may make a third of the passes, so its `beta` would reach a third of its value. A float that
+Each of three workers may make a third of the passes, so its `beta` would reach a third of its value. A number that
 changes by a constant amount or factor in three steps is therefore watched while the last of them is rehearsed
 twice. One that follows `job.step`, a scheduler or the weights is the same after both rehearsals.
 """
@@ -11,6 +11,8 @@ import math
 from itertools import pairwise
 
 from anabranch.frontends.share_loop.state.variables import LoopVariables, Path, path_text
+from anabranch.inspection.computed_names import names_behind_losses
+from anabranch.inspection.source_code import SourceCode
 
 LOOKS = 4  # after so many steps in a row
 MAX_LOOKS = 8
@@ -44,11 +46,15 @@ class OwnCounts:
         # `settings.py` watches the optimizers, and the job keeps the schedulers and the averages at its step.
         found = self._variables.find().items()
         own = ((path, value) for path, value in found if path[0] not in ("optimizer", "scheduler", "ema"))
-        self._looks.append({path: value for path, value in own if type(value) is float})
+        self._looks.append({path: value for path, value in own if type(value) in (int, float)})
         self._is_done = len(self._looks) >= (LOOKS if may_repeat else MAX_LOOKS)
         if self._is_done and may_repeat:
             series = {path: [look.get(path, math.nan) for look in self._looks[-LOOKS:]] for path in self._looks[-1]}
-            self._suspects = [path for path, values in series.items() if _is_schedule(values)]
+            schedules = {path: values for path, values in series.items() if _is_schedule(values)}
+            # Most whole numbers count examples or steps for a log.
+            counts = {path for path, values in schedules.items() if all(value.is_integer() for value in values)}
+            used = names_behind_losses(SourceCode().trees) if counts else set()
+            self._suspects = [path for path in schedules if path not in counts or path[-1] in used]
 
     def after_repeat(self) -> None:
         """After the second rehearsal, note which suspects that has advanced, and undo what both have done to them."""
@@ -66,8 +72,7 @@ class OwnCounts:
 
 
 def _is_schedule(values: list[float]) -> bool:
-    """Whole numbers count examples or steps, as for a mean."""
-    if values[0] == values[1] or all(value.is_integer() for value in values):
+    if values[0] == values[1]:
         return False
     differences = [after - before for before, after in pairwise(values)]
     factors = [after / before - 1 if before else math.nan for before, after in pairwise(values)]
