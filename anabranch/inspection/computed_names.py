@@ -27,10 +27,14 @@ def advanced_names(trees: Sequence[ast.AST]) -> set[str]:
     return advanced & {name for tree in trees for name in _computed_with(tree, is_harmless)}
 
 
-def names_behind_losses(trees: Sequence[ast.AST]) -> set[str]:
-    """Return the names from which the code computes whatever it passes to `backward`, also through an `if`."""
+def counts_behind_losses(trees: Iterable[ast.AST]) -> set[str]:
+    """Return the advanced names from which one module computes what it passes to `backward`, also through an `if`."""
+    return {name for tree in trees for name in advanced_names([tree]) & _names_behind_losses(tree)}
+
+
+def _names_behind_losses(tree: ast.AST) -> set[str]:
     sources = defaultdict[str, set[str]](set)
-    for node in (node for tree in trees for node in ast.walk(tree)):
+    for node in ast.walk(tree):
         match node:
             case ast.Call(func=ast.Attribute(attr="backward")):
                 sources["backward"] |= _names_in(node)
@@ -74,11 +78,17 @@ def _names_in(node: ast.AST) -> set[str]:
     return set(map(_name_of, ast.walk(node)))
 
 
+def _occurs_in(value: ast.AST, target: ast.AST) -> bool:
+    """`self.step = state.step` only copies another object's attribute of the same name."""
+    namesakes = (node for node in ast.walk(value) if _name_of(node) == _name_of(target))
+    return any(ast.unparse(node) == ast.unparse(target) for node in namesakes)
+
+
 def _advanced_by(statement: ast.AST) -> str:
     match statement:
         case ast.AugAssign(target=target):
             return _name_of(target)
-        case ast.Assign(targets=[target], value=value) if _name_of(target) in _names_in(value):
+        case ast.Assign(targets=[target], value=value) if _name_of(target) and _occurs_in(value, target):
             return _name_of(target)
         case ast.Expr(value=ast.Call(func=ast.Attribute(value=tensor, attr="add_" | "sub_" | "mul_"))):
             return _name_of(tensor)

@@ -92,6 +92,7 @@ def test_a_collators_curriculum_in_a_closure_is_found():
         ("self.total += error.item(); self.count += 1; mean = 100 * self.total / self.count", set()),
         ("n += 1\nif n % 5 == 0:\n    generator.step()", set()),
         ("if shown < 3:\n    print(text)\n    shown += 1", set()),
+        ("self.step = state.step; weight = self.step / 1000", set()),
         ("self.mean = 0.9 * self.mean + 0.1 * error", set()),
     ],
 )

@@ -141,7 +141,7 @@ def test_a_value_that_follows_the_workers_own_passes_leaves_the_job_to_one(scrip
     ],
 )
 def test_a_whole_number_counts_only_if_the_loss_is_computed_from_it(scripted, monkeypatch, code, counters):
-    monkeypatch.setattr(own_counts, "SourceCode", lambda: SimpleNamespace(trees=[ast.parse(code)]))
+    monkeypatch.setattr(own_counts, "SourceCode", lambda: SimpleNamespace(trees=[ast.parse(f"passes += 1\n{code}")]))
     run = scripted(range(8), company=False)
     model, optimizer, loader = parts()
     job = anabranch.share(model, optimizer, loader, steps=8)
