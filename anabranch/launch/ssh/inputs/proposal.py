@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import dropwhile, islice
 from pathlib import Path
 
 from anabranch.hook.file_layout import is_within
@@ -141,11 +141,13 @@ class _Search:
         self._exported = set(variables.scripts_own(os.environ)) - self._passed - set(ignored)
         self._exported -= variables.service_settings(folders.start).keys()  # These travel in any case.
         self._arguments: dict[str, str] = {}  # the command's values, which replace those of the settings
+        self._words: list[str] = []
         self._files: deque[tuple[str, bool]] = deque()
         self._queued: set[str] = set()
 
     def run(self, words: list[str]) -> None:
         """Search the command's words, the variables that it may read, and every settings file that turns up."""
+        self._words = words
         scripts = [word for word in words if word.endswith((".py", *WRAPPERS))]
         text = "\n".join([" ".join(words), *(settings_text.read(os.path.join(self._start, one)) for one in scripts)])
         self._take_tool(tool_settings.of_command(text))
@@ -179,7 +181,9 @@ class _Search:
         self._take(Value("output", tool.output, tool.output), _Source(tool.path, self._start, is_certain=False))
 
     def _take_shell_paths(self, name: str, code: str) -> None:
-        for path in shell_paths.sought_in(code, self._start, self._environment):
+        from_script = dropwhile(lambda word: os.path.basename(word) != os.path.basename(name), self._words)
+        given = {str(number): word for number, word in enumerate(from_script)}
+        for path in shell_paths.sought_in(code, self._start, self._environment | given):
             self.inputs.of_shell.setdefault(path, name)
             relative = os.path.relpath(path, self._start)  # An absolute one would count as written in the script.
             self._take(Value("path", relative, relative), _Source(name, self._start))

@@ -29,7 +29,8 @@ _LOOKUP = re.compile(
 )
 _SUBSTITUTION = re.compile(r"\$\(([^()\n]*)\)|`([^`\n]*)`")
 _NEW_NAME = re.compile(r"\b(date|mktemp|uuidgen)\b")
-_UNKNOWN = re.compile(r"\$\{[^}]*\}|\$(?!RANDOM\b)\w+")
+_LOOP_VARIABLE = re.compile(r"\b(?:for|read(?:\s+-r)?)\s+(\w+)")
+_OUTPUT = "${output_of_a_command}"
 _QUOTED = re.compile(r""""[^"\n]*"|'[^'\n]*'""")
 _HARMLESS_LINE = re.compile(r"(?m)^.*\b(mkdir|rm)\s.*$|\bif\b.*\s+then\s+(mkdir|rm)\s.*|(^|\s)#.*")
 
@@ -37,7 +38,8 @@ _HARMLESS_LINE = re.compile(r"(?m)^.*\b(mkdir|rm)\s.*$|\bif\b.*\s+then\s+(mkdir|
 def sought_in(code: str, start: str, environment: Mapping[str, str]) -> Iterator[str]:
     """Yield the existing paths that the code tests, reads or finds by a wildcard, if it runs in `start`.
 
-    A part of a path that only the running shell knows, as in `data/$part.csv`, stands for any text.
+    A loop's variable and a command's output, as in `data/$(hostname).csv`, stand for any text. The `environment` has
+    the script's arguments under their numbers.
     """
     code = _OWN_FOLDER.sub(".", _HARMLESS_LINE.sub("", code.replace("\\\n", " ")))
     computed = _SUBSTITUTION.sub(_stand_in_for, code)
@@ -45,11 +47,11 @@ def sought_in(code: str, start: str, environment: Mapping[str, str]) -> Iterator
     for name, value in assigned.items():  # as in DATA=${DATA:-data}
         if name in settings_text.variables_in(value):
             assigned[name] = settings_text.expanded(value, environment)
-    known = ChainMap(assigned, dict(environment))
+    known = ChainMap(dict.fromkeys(_LOOP_VARIABLE.findall(code), "*"), assigned, dict(environment))
     words = [word for listed in _LOOKUP.findall(f"{code}\n{computed}") for word in re.findall(_WORD, listed)]
     words += [word for word in re.findall(_WORD, code) if "*" in _QUOTED.sub("", word) and "=" not in word]
     for word in dict.fromkeys(words):
-        pattern = os.path.expanduser(_UNKNOWN.sub("*", settings_text.expanded(_unquoted(word), known)))
+        pattern = os.path.expanduser(settings_text.expanded(_unquoted(word), known).replace(_OUTPUT, "*"))
         if pattern.strip("./*"):  # That would be the whole project.
             yield from matches_of(pattern, start)
 
@@ -67,7 +69,7 @@ def _stand_in_for(substitution: re.Match[str]) -> str:
         return "$RANDOM"
     if command == "pwd":
         return "."
-    return f"${{{command}}}" if command.isupper() else "${output}"  # A Makefile's variables look like commands.
+    return f"${{{command}}}" if command.isupper() else _OUTPUT  # A Makefile's variables look like commands.
 
 
 def _unquoted(word: str) -> str:

@@ -85,6 +85,13 @@ def test_other_paths_stop_nothing(root, code):
     assert launch(root, code).files == {".gitignore", "Makefile", "run.sh", "train.py", "base/rows"}
 
 
+def test_a_scripts_argument_completes_its_path(root):
+    code = 'NAME=$1\n[ -f "scratch/$NAME.txt" ] && RESUME=1'
+    assert "scratch/last.txt" not in launch(root, code, [*COMMAND, "next"]).files
+    with pytest.raises(UsageError, match=r"looks for scratch/last\.txt"):
+        launch(root, code, [*COMMAND, "last"])
+
+
 @pytest.mark.parametrize(
     ("code", "command"),
     [
