@@ -25,10 +25,10 @@ from anabranch.inspection.machine import plain_name, short_digest
 from anabranch.inspection.source_code import SourceCode, is_project
 from anabranch.queue.protocol.host import SIDE_INPUT, Input
 
-MAX_FILES = 64
+MAX_FILES = 32
 MIN_FILE_BYTES = 256  # A smaller file may hold a password, whose digest would help to guess it.
 PART_BYTES = 1 << 20
-MAX_PARTS = 32  # of one file, evenly spread
+MAX_PARTS = 16  # of one file, evenly spread
 
 
 def side_inputs(inputs: Mapping[str, Input], source: SourceCode, ignored: Collection[str]) -> dict[str, str]:
@@ -55,10 +55,10 @@ def _of_values(inputs: Mapping[str, Input], source: SourceCode, excused: Collect
 def _of_files(texts: Collection[str]) -> dict[str, str]:
     """Return a digest for each name of a file. The code and the settings are compared by their meaning instead."""
     seen = files_seen()
-    paths = {os.path.abspath(text) for text in texts if "." in text and os.path.lexists(text)} | set(seen.data)
-    paths -= {*seen.read, *seen.run, *seen.written}
+    named = {os.path.abspath(text) for text in texts if "." in text and os.path.lexists(text)}
+    paths = (named | seen.data) - {*seen.read, *seen.run, *seen.written}
     digests = defaultdict[str, list[str]](list)
-    for path in sorted(filter(is_project, paths)):
+    for path in sorted(filter(is_project, paths), key=lambda path: (path not in named, path)):
         if len(digests) < MAX_FILES and (digest := _digest_of(path)):
             digests[os.path.basename(path)].append(digest)
     return {name: short_digest(str(sorted(found))) for name, found in digests.items()}

@@ -215,6 +215,8 @@ class SecretSearch:
     """
 
     def __init__(self, root: Path, secrets: WithheldSecrets | None) -> None:
+        """Without `secrets`, nothing leaves this machine, so no archive is unpacked."""
+        self._unpacks = secrets is not None
         self._secrets = secrets or WithheldSecrets()
         self._record = hashlib.sha256(os.fsencode(root)).hexdigest()[:32]
         self._earlier: set[str] | None = None
@@ -232,7 +234,7 @@ class SecretSearch:
     def _in_group(self, folder: Path, files: Mapping[str, os.stat_result], *, is_remembered: bool) -> dict[str, str]:
         digest = ""
         if is_remembered:
-            searched = [VERSION, self._secrets.describe(), folder, "/".join(files)]
+            searched = [VERSION, self._unpacks and self._secrets.describe(), folder, "/".join(files)]
             changed_ns = array("q", [status.st_ctime_ns for status in files.values()])
             digest = hashlib.sha256(ascii(searched).encode() + changed_ns.tobytes()).hexdigest()
         found = {} if digest and digest in self._read_earlier() else self._search(folder, files)
@@ -261,7 +263,7 @@ class SecretSearch:
                 found[name] = ""
             elif variable := self._secrets.stored_in(path, status):
                 found[name] = variable
-            elif _is_archive(name) or (self._secrets.has_values and not _is_media(name)):
+            elif (self._unpacks and _is_archive(name)) or (self._secrets.has_values and not _is_media(name)):
                 if status.st_size > ANNOUNCED_BYTES:
                     size = size_text(status.st_size)
                     log.info("searching %s (%s) for secrets, once. --send with its name skips that", path, size)
