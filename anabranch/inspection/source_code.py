@@ -135,6 +135,12 @@ def parsed_files() -> list[str]:
     return [file for name, file in files.items() if name.partition(".")[0] not in large]
 
 
+def trees_with(word: str) -> list[ast.AST]:
+    """Return the syntax trees of a notebook's code, and of those `parsed_files` that contain a word."""
+    files = [file for file in parsed_files() if word.encode() in _content(file)]
+    return [*filter(None, map(_parsed, files)), *notebook_code().values()]
+
+
 def _imported() -> dict[str, str]:
     main = file_of(sys.modules["__main__"])
     written = files_seen().written

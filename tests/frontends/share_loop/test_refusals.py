@@ -2,7 +2,6 @@
 
 import ast
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -141,7 +140,7 @@ def test_a_value_that_follows_the_workers_own_passes_leaves_the_job_to_one(scrip
     ],
 )
 def test_a_whole_number_counts_only_if_the_loss_is_computed_from_it(scripted, monkeypatch, code, counters):
-    monkeypatch.setattr(own_counts, "SourceCode", lambda: SimpleNamespace(trees=[ast.parse(f"passes += 1\n{code}")]))
+    monkeypatch.setattr(own_counts, "trees_with", lambda _: [ast.parse(f"passes += 1\n{code}")])
     run = scripted(range(8), company=False)
     model, optimizer, loader = parts()
     job = anabranch.share(model, optimizer, loader, steps=8)

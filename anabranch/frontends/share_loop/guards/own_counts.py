@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from anabranch.frontends.share_loop.state.variables import LoopVariables, Path, path_text
 from anabranch.inspection.computed_names import counts_behind_losses
-from anabranch.inspection.source_code import SourceCode
+from anabranch.inspection.source_code import trees_with
 
 LOOKS = 4  # after so many steps in a row
 MAX_LOOKS = 8
@@ -53,7 +53,7 @@ class OwnCounts:
             schedules = {path: values for path, values in series.items() if _is_schedule(values)}
             # Most whole numbers count examples or steps for a log.
             counts = {path for path, values in schedules.items() if all(value.is_integer() for value in values)}
-            used = counts_behind_losses(SourceCode().trees) if counts else set()
+            used = counts_behind_losses(trees_with("backward")) if counts else set()
             self._suspects = [path for path in schedules if path not in counts or path[-1] in used]
 
     def after_repeat(self) -> None:
