@@ -3,8 +3,8 @@ PYTHON ?= python$(shell cat .python-version)
 VENV   := .venv
 BIN    := $(VENV)/bin
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
-# Tests with processes wait for more than half of their time. `make test` has only a few of them.
-JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),0,$(CORES)))))
+# Tests with processes wait for a part of their time. `make test` has only a few of them.
+JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),0,$(CORES) / 2))))
 PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4 --durations 20
 SINCE  ?= HEAD
 RUNS   ?= 10

@@ -155,6 +155,7 @@ def test_no_worker_outlives_a_killed_or_interrupted_launcher_and_the_same_comman
     laptop.result()
 
 
+@pytest.mark.release
 def test_an_error_of_the_script_is_shown_once_and_gives_its_status(laptop):
     launch = laptop.type(f"{FIRST} --raise")
     laptop.joined("gpu1", "gpu2")
