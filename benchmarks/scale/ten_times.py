@@ -1,4 +1,4 @@
-"""Times the main commands and a worker's start, at a usual size and at ten times that, for README.md (10 minutes).
+"""Times the main commands and a worker's start, at a usual size and at ten times that, for README.md (17 minutes).
 
 Each kind of size grows while the others stay small. With `python -m benchmarks.scale.ten_times files`, only that kind
 is measured, and README.md stays as it is.
