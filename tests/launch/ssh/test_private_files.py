@@ -139,7 +139,7 @@ def test_a_secret_is_found_anywhere_in_a_large_text(root, encoding):
     assert planned(root).files == {"train.py", "clean.ipynb"}
 
 
-@pytest.mark.parametrize("kind", ["zip", "tar", "gztar", "bztar", "xztar"])
+@pytest.mark.parametrize("kind", [kind for kind, _ in shutil.get_archive_formats()])
 @pytest.mark.parametrize(("member", "text"), [("notes/setup.txt", f"token: {SECRET}"), ("notes/.env", "KEY=other")])
 def test_a_backup_with_a_secret_or_a_key_stays_here(root, tmp_path_factory, kind, member, text):
     os.environ["MY_TOKEN"] = SECRET
@@ -168,8 +168,8 @@ def test_a_compressed_file_is_searched_and_a_damaged_one_travels(root):
     os.environ["MY_TOKEN"] = SECRET
     (root / "run.log.gz").write_bytes(gzip.compress(f"{'x' * 1000}{SECRET}".encode()))
     (root / "rows.jsonl.gz").write_bytes(gzip.compress(b"{}" * 1000)[:-10])
-    write(root, "model.pth.tar", "other.zip")
-    assert planned(root).files == {"train.py", "rows.jsonl.gz", "model.pth.tar", "other.zip"}
+    write(root, "model.pth.tar", "other.zip", ".gz")
+    assert planned(root).files == {"train.py", "rows.jsonl.gz", "model.pth.tar", "other.zip", ".gz"}
 
 
 @pytest.mark.processes

@@ -45,7 +45,7 @@ _ARCHIVED_KEYS = re.compile(
     r"(^|/)(\.env|\.netrc|\.git-credentials|kaggle\.json|\.aws/credentials|id_(rsa|ecdsa|ed25519))$"
 )
 _ZIPS = (".zip", ".whl", ".egg", ".pyz", ".jar", ".docx", ".xlsx", ".pptx")
-_TAPES = (".tar", ".tgz")
+_TAPES = (".tar", ".tgz", ".tar.zst")
 _DECOMPRESSORS: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 _DAMAGED = (zipfile.BadZipFile, tarfile.TarError, zlib.error, lzma.LZMAError)
 _UNREADABLE = (OSError, EOFError, RuntimeError, *_DAMAGED)
@@ -100,20 +100,21 @@ def _rewindable(name: str, member: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]
 
 def _members_of(name: str, file: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
     """Yield the files within an archive or a compressed file, each with its name. Media are left out."""
-    stem, suffix = os.path.splitext(name.lower())
-    if suffix in _ZIPS:
+    name = name.lower()
+    if name.endswith(_ZIPS):
         with zipfile.ZipFile(file) as archive:
             for entry in archive.infolist():
                 if not entry.is_dir() and not _is_media(entry.filename):
                     with archive.open(entry) as member:
                         yield from _rewindable(entry.filename, member)
-    elif suffix in _TAPES:
+    elif name.endswith(_TAPES):
         with tarfile.open(fileobj=file) as tape:
             for record in tape:
                 if record.isfile() and not _is_media(record.name) and (content := tape.extractfile(record)):
                     yield from _rewindable(record.name, content)
     else:
-        with _DECOMPRESSORS[suffix](file) as member:
+        stem, dot, suffix = name.rpartition(".")
+        with _DECOMPRESSORS[dot + suffix](file) as member:
             yield stem, member
 
 
