@@ -67,11 +67,12 @@ def _seconds_alone(case: Case, finished: Mapping[Case, Row]) -> tuple[float, boo
 
 def _seconds_under_ddp(case: Case, finished: Mapping[Case, Row]) -> float | None:
     """The Trainer's job and the loop have the same model, and so the same result. The faster compression counts."""
-    wanted = ("ddp", case.definition.model, case.mbit, case.speeds)
+    wanted = ("ddp", case.definition.model, case.definition.epoch_s, case.mbit, case.speeds)
     times_s = [
         row["seconds"] * case.epochs / one.epochs
         for one, row in finished.items()
-        if (one.method, one.definition.model, one.mbit, one.speeds) == wanted and not case.kill_in_epoch
+        if (one.method, one.definition.model, one.definition.epoch_s, one.mbit, one.speeds) == wanted
+        and not case.kill_in_epoch
     ]
     return min(times_s, default=None)
 

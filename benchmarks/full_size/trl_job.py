@@ -18,8 +18,7 @@ if TYPE_CHECKING:
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
 ADAPTER = "adapter"
-PAUSES = 3  # Each has an evaluation and a save.
-_CALCULATION = re.compile("<<.*?>>")  # GSM8K repeats each one for a calculator.
+_CALCULATION = re.compile("<<(.*?=)(.*?)>>")  # GSM8K repeats each one for a calculator.
 _OPTIONS = (
     f"--model_name_or_path {MODEL} --dataset_name problems --output_dir {ADAPTER} --use_peft --lora_r 64 "
     "--lora_target_modules all-linear --lora_dropout 0 --learning_rate 2e-4 --eval_strategy steps "
@@ -30,7 +29,7 @@ _OPTIONS = (
 def options(case: Case) -> list[str]:
     job = case.definition
     batch, accumulation = job.part_of_a_step(case.workers if case.method == "ddp" else 1)
-    interval = case.epochs * job.batches // job.accumulation // PAUSES
+    interval = case.epochs * job.batches // job.accumulation // job.pauses
     words = [*_OPTIONS.split(), f"--seed={case.seed}", f"--num_train_epochs={case.epochs}"]
     words += [f"--per_device_train_batch_size={batch}", f"--per_device_eval_batch_size={batch}"]
     words += [f"--gradient_accumulation_steps={accumulation}", f"--eval_steps={interval}", f"--save_steps={interval}"]
@@ -49,11 +48,18 @@ def _shortest_problems(path: Path, count: int) -> list[dict[str, str]]:
     return [rows[index] for index in sorted(by_length[:count])]
 
 
+def _first_calculations(path: Path, count: int) -> list[dict[str, str]]:
+    """One such as `48/2=24` has about eight tokens, and takes a core a quarter of a problem's time."""
+    found = _CALCULATION.findall(path.read_text(encoding="utf-8-sig"))
+    return [{"prompt": term, "completion": value} for term, value in found[:count]]
+
+
 def _splits(case: Case, data: Path) -> dict[str, list[dict[str, str]]]:
     job = case.definition
+    read = _first_calculations if job.has_short_examples else _shortest_problems
     return {
-        "train": _shortest_problems(data / "gsm8k_train.jsonl", job.batches * job.batch),
-        "test": _shortest_problems(data / "gsm8k_test.jsonl", job.held_out_batches * job.batch // PAUSES),
+        "train": read(data / "gsm8k_train.jsonl", job.batches * job.batch),
+        "test": read(data / "gsm8k_test.jsonl", job.held_out_batches * job.batch // job.pauses),
     }
 
 

@@ -86,12 +86,15 @@ class Stopwatch:
         self._host_began_s = 0.0, 0.0
 
     def _time_gloo(self, dtype: torch.dtype) -> list[float]:
-        values = torch.ones(self._order.parameters, dtype=dtype)
+        """Like an exchange, and like DDP's hook for bfloat16, this begins and ends with a gradient in float32."""
+        gradient = torch.ones(self._order.parameters)
         seconds = []
         for _ in range(self._order.reductions):
             self._group.barrier().wait()
             began = time.perf_counter()
+            values = gradient.to(dtype)
             self._group.allreduce([values]).wait()
+            gradient.copy_(values)
             seconds.append(time.perf_counter() - began)
         return seconds
 

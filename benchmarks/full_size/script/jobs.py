@@ -24,6 +24,8 @@ class Job:
     script: str = "loop"
     seeds_of: str = ""  # another job with the same recipe, whose seeds alone apply
     is_padded: bool = True  # Otherwise `batch_s` is only an estimate of a core's time.
+    pauses: int = 3  # of `trl sft`. Each has an evaluation and a save.
+    has_short_examples: bool = False  # `trl sft` then learns GSM8K's calculations instead of its problems.
 
     @property
     def learns(self) -> bool:
@@ -55,11 +57,16 @@ class Job:
 
 _BERT = Job("BERT-base's scale model", "small-bert", 32, 0.13, 313, 49, scale=47.0)
 _TRL = Job("SmolLM2's LoRA", "smollm2", 1, 1.75, 1200, 144, accumulation=8, script="trl")
+_TRL_CPU = replace(_TRL, label="SmolLM2's LoRA without sleeps", batch_s=1.1, is_padded=False)
 
 JOBS = {
     "trl-sft": _TRL,
-    "trl-sft-cpu": replace(
-        _TRL, label="SmolLM2's LoRA without sleeps", batch_s=1.1, is_padded=False, seeds_of="trl-sft"
+    "trl-sft-cpu": replace(_TRL_CPU, seeds_of="trl-sft"),
+    "trl-brief": replace(
+        _TRL, label="50 steps of SmolLM2's LoRA", batches=400, held_out_batches=48, pauses=1, has_short_examples=True
+    ),
+    "trl-brief-cpu": replace(
+        _TRL_CPU, label="25 steps of SmolLM2's LoRA without sleeps", batches=200, held_out_batches=24, pauses=1
     ),
     "sdxl-lora": Job("SDXL LoRA", "sdxl-lora", 1, 1.0, 100),
     "qlora": Job("QLoRA of an 8B model", "qlora", 2, 1.75, 320, accumulation=8),
