@@ -447,6 +447,7 @@ class LockstepWorker(JobWorker):
         self._share = examples / max(1, self._pieces.examples_of(self._position))
         value = float(loss) if examples else 0.0  # This waits for the device.
         self._pace.end_part(examples)
+        self._client.report_speeds(*self._pace.speeds())  # On a slow link, they then precede the next deal.
         return TrainedPart(items, value, self._part.tokens, metrics, self._pace.exchange_s)
 
     def _refuse_other_gradients(self) -> None:
@@ -467,7 +468,6 @@ class LockstepWorker(JobWorker):
         if factor != 1:
             self._replica.gradients.scale(factor)
             total = total.model_copy(update={"loss": factor * total.loss})
-        self._client.report_speeds(*self._pace.speeds())
         self._controls.weight_checks.look_for_unsynchronized()
         self._replica.show_step(total.loss, self.optimizer_step.rates())
         return total

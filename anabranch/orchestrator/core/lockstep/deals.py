@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.job import division as speeds
 from anabranch.orchestrator.core.job import progress, unchanged_loop
 from anabranch.orchestrator.core.lockstep import division, fallback, replicas
-from anabranch.orchestrator.core.lockstep.records import Answers, Lockstep
+from anabranch.orchestrator.core.lockstep.records import Answers, Exchange, Lockstep
 from anabranch.orchestrator.core.state import JobState, State
+from anabranch.queue.protocol.messages import Capacity
 
 MIN_SNAPSHOT_INTERVAL_S = 30.0  # The job repeats at most so much if it loses all replicas,
 SNAPSHOT_INTERVAL_FACTOR = 50.0  # or so many times the duration of a snapshot,
@@ -127,6 +128,17 @@ def _publisher(state: State, lockstep: Lockstep) -> int:
     return max(deal.replicas, key=rank)
 
 
+def _shares(exchange: Exchange, workers: Mapping[int, Capacity]) -> dict[int, float]:
+    """Return the replicas' relative speeds. They report none for a few steps, so the last step's times stand in.
+
+    A replica that seems too slow for any part is not timed again. It then counts as average, and gets another part.
+    """
+    are_reported = all(capacity.items_per_s for capacity in workers.values())
+    if not are_reported and workers.keys() <= exchange.timed_speeds.keys():
+        return {number: exchange.timed_speeds[number] for number in workers}
+    return speeds.shares(workers)
+
+
 def _divide(state: State, job: JobState, lockstep: Lockstep) -> None:
     exchange = state.exchange
     live = progress.workers(state)
@@ -135,7 +147,7 @@ def _divide(state: State, job: JobState, lockstep: Lockstep) -> None:
     trusted = (
         members if exchange.can_repeat else [number for number in members if number in exchange.parts] or members
     )
-    shares = speeds.shares({number: live[number] for number in trusted})
+    shares = _shares(exchange, {number: live[number] for number in trusted})
     divided = division.divide(job.recipe.step_items, exchange.grain, shares, exchange.parts)
     parts = {number: divided.get(number, 0) for number in members}
     has_other_replicas = parts.keys() != exchange.parts.keys()

@@ -54,6 +54,7 @@ class Answers:
     fragments: dict[int, dict[int, GradientFragment]] = field(default_factory=dict)  # by incarnation and index
     count: int = 0  # the fragments of one gradient
     reports: dict[int, StepReport] = field(default_factory=dict)  # by incarnation
+    reported_at: dict[int, float] = field(default_factory=dict)  # likewise
     sums: dict[int, Claim] = field(default_factory=dict)  # by index
     published: Published | None = None
 
@@ -89,6 +90,7 @@ class Exchange:
     exchange_s: float = 0.0  # from the last gradient to the sum, with the present replicas and codec; 0 if unknown
     leads_s: tuple[float, ...] = ()  # as in `StepReport`, of the replica whose pass overlaps least
     parts: dict[int, int] = field(default_factory=dict)  # of the last deal that had any
+    timed_speeds: dict[int, float] = field(default_factory=dict)  # in items per second, if the last step was long
     recent_s: list[float] = field(default_factory=list)  # the durations of the last deals that were completed
     commits: int = 0
     doubted_step: int | None = None  # the last one that was repeated because some losses were not finite

@@ -20,7 +20,7 @@ from anabranch.orchestrator.core.instructions import (
 )
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.lockstep import comparison, deals, fallback, replicas
-from anabranch.orchestrator.core.lockstep.records import Lockstep
+from anabranch.orchestrator.core.lockstep.records import Answers, Lockstep
 from anabranch.orchestrator.core.rounds import outcomes
 from anabranch.orchestrator.core.state import JobState, Member, State, keep
 from anabranch.queue.protocol.messages import (
@@ -35,6 +35,7 @@ from anabranch.queue.protocol.messages import (
 )
 
 RECENT_DEALS = 8  # whose durations set the grace window
+MIN_TIMED_PART_S = 1.0  # The time of a shorter part may be mostly that of its messages.
 
 Answer = Ready | GradientFragment | StepReport | Published
 
@@ -115,6 +116,7 @@ def received(state: State, event: Received, message: Answer, now: float) -> Iter
             answers.note(now)
             is_new = member.incarnation not in answers.reports
             answers.reports[member.incarnation] = message
+            answers.reported_at.setdefault(member.incarnation, now)
             if is_new and not message.items:  # The others' fragments may have waited only for this.
                 yield from _sum_if_complete(state, lockstep, range(answers.count))
             yield from _commit_if_complete(state, job, lockstep, now)
@@ -234,9 +236,18 @@ def _commit_if_complete(state: State, job: JobState, lockstep: Lockstep, now: fl
         exchange.upload_rates[report.incarnation] = report.upload_rate
     exchange.exchange_s = min(report.exchange_s for report in reports)  # The others also wait for the last one.
     exchange.leads_s = tuple(min((report.leads_s for report in reports if report.items), key=sum, default=()))
+    exchange.timed_speeds = _timed_speeds(answers)
     keep(exchange.recent_s, now - answers.dealt_at, RECENT_DEALS)
     exchange.commits += 1
     yield from deals.issue(state, job, lockstep, now)
+
+
+def _timed_speeds(answers: Answers) -> dict[int, float]:
+    """Return each replica's items per second in a completed step, unless one part was too short to be timed."""
+    seconds = {n: answers.reported_at[n] - answers.dealt_at for n, report in answers.reports.items() if report.items}
+    if min(seconds.values(), default=0.0) < MIN_TIMED_PART_S:
+        return {}
+    return {number: answers.reports[number].items / part_s for number, part_s in seconds.items()}
 
 
 def _sum_of(state: State, deal: Deal, reports: list[StepReport]) -> StepSum:

@@ -36,6 +36,26 @@ def test_parts_follow_the_speeds_and_no_round_opens():
     assert fleet.state.tokens == 40 * 8
 
 
+def test_the_second_long_step_follows_the_speeds_before_any_worker_has_reported_one():
+    fleet = LockstepFleet()
+    fleet.reports_speeds = False
+    for name, speed in {"a": 1.0, "b": 0.55, "c": 0.3}.items():
+        fleet.add(name, item_s=1.75 / speed)
+    fleet.reach(1)
+    assert fleet.deal.parts == [5, 2, 1]
+
+
+def test_a_worker_that_has_compiled_in_its_first_step_gets_its_part_back():
+    fleet = LockstepFleet()
+    fleet.reports_speeds = False
+    fleet.add("a", item_s=2.0)
+    compiling = fleet.add("b", item_s=7.0)
+    fleet.reach(1)
+    compiling.item_s = 2.0
+    fleet.reach(3)
+    assert fleet.deal.parts == [4, 4]
+
+
 def test_the_status_has_each_workers_tokens():
     fleet = LockstepFleet()
     for name, speed in {"a": 1.0, "b": 0.3}.items():
