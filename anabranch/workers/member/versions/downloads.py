@@ -62,6 +62,8 @@ class Fetcher:
     downloading: int | None = None  # the fragment that is fetched now
     announced: dict[int, int] = field(default_factory=dict, init=False)  # the newest version of each fragment
     expected: dict[int, Float32] = field(default_factory=dict, init=False)  # what each one's next version may be
+    # The second halves of the worker's initial weights, which those of version 0 probably equal.
+    own_remainders: dict[int, memoryview] = field(default_factory=dict, init=False)
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
     # The recent versions that have a difference, oldest first.
     _with_difference: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
@@ -75,6 +77,8 @@ class Fetcher:
         """Fetch this version: now, after the download that is under way, or once the worker is no longer deferred."""
         self._wanted[fragment] = record
         self.announced[fragment] = record.version
+        if record.version > 0:
+            self.own_remainders.pop(fragment, None)
         if record.difference is not None:
             self._with_difference[fragment] = [*self._with_difference.get(fragment, ())[-MAX_DIFFERENCES:], record]
         if not self.deferred:

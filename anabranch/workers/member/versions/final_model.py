@@ -3,7 +3,8 @@
 During training a worker holds rounded global weights plus its own unmerged work. The server also stores the rounding
 remainder (`merge/version_parts.py`), so the float32 weights can be restored. A worker that has the rounded
 weights (`leftovers.py`) downloads only that remainder, and only as far as their last difference does not imply it.
-A replica of a job in lockstep has the exact weights, and downloads nothing.
+A replica of a job in lockstep has the exact weights, and downloads nothing. Nor does one that begins such a job with
+the same initial weights as the run.
 The reader only reads, and uses its own connections: a failure here cannot cost a contribution.
 """
 
@@ -200,6 +201,8 @@ async def _from_halves(
         rounded = await blobs.get(head.claim, 4 * size)
     if held is not None and held.difference is not None and rest.codec == LACK and fragment.base == "bf16":
         remainder = await blobs.repair(rest, implied_rest(rounded, held.difference, size, exact))
+    elif leftovers is not None and (own := leftovers.own_remainder(fragment, rest)) is not None:
+        remainder = await blobs.repair(rest, own)
     else:
         remainder = await blobs.get(rest, 4 * size)
     if rest.codec == LACK:

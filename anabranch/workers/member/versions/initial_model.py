@@ -65,6 +65,11 @@ class OwnWeights:
             return halves[0]
         return as_version(self.read(store, fragment), codec, fragment.exact)
 
+    def remainders(self) -> dict[int, memoryview]:
+        """Return what rounding to bfloat16 has taken from each fragment that was kept."""
+        with self._lock:
+            return {index: remainder for index, (_, remainder) in self._kept.items()}
+
 
 def as_version(weights: Float32, codec: Codec, exact: int) -> memoryview:
     """Encode weights as the run encodes version 0. The result is never a view of them."""

@@ -104,6 +104,7 @@ class Initialization:
             if self.learner.holds(fragment, 0, digest):
                 self.fetcher.note_held(fragment, view.fragments[fragment], data)
         upload.ahead.clear()
+        self.fetcher.own_remainders = upload.weights.remainders()
         self.lasting.weights = OwnWeights()  # The old copy is not cleared, because a thread may still be filling it.
         upload.weights = self.lasting.weights
 

@@ -26,7 +26,7 @@ POLL_S = 0.01
 class Leftovers:
     """The global weights that a worker still holds after training, which shorten its last download.
 
-    It only takes the expected weights from the `fetcher`, which may still be running in the I/O thread.
+    It only takes the worker's own weights from the `fetcher`, which may still be running in the I/O thread.
     """
 
     fetcher: Fetcher
@@ -45,6 +45,11 @@ class Leftovers:
         return (
             theta if all(digest_of(data, claim.chunk_bytes) == claim.digest for (_, data), claim in pairs) else None
         )
+
+    def own_remainder(self, fragment: Fragment, rest: Claim) -> memoryview | None:
+        """Return the second half of the worker's initial weights, if the run's `rest` may be the same."""
+        remainder = self.fetcher.own_remainders.pop(fragment.index, None)
+        return remainder if remainder is not None and remainder.nbytes == rest.bytes else None
 
     async def rounded(self, fragment: Fragment, head: FragmentHead, connection: RunConnection) -> HeldVersion | None:
         """Return the verified content of `head.claim`, or None if it has to be downloaded."""
