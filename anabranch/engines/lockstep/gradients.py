@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from torch._utils import _flatten_dense_tensors
 
 from anabranch.merge.codecs import INTEGER_BITS, SHARING, linear_bytes
 from anabranch.merge.gradient_sum import quantize
@@ -132,7 +133,7 @@ class Gradients:
         device = self._device(index)
         if self._first(index).is_cpu:
             segments = [segment for segment in self._fragments[index] if segment.parameter != _PADDING]
-            pieces = (piece.detach().float().contiguous() for piece in self._pieces(segments, device))
+            pieces = (piece.detach().float().contiguous().view(-1) for piece in self._pieces(segments, device))
             scaled = (piece.numpy() if factor == 1 else piece.mul(factor).numpy() for piece in pieces)
             return quantize(scaled, residual.view(torch.int16).numpy().view("<u2"), bits)
         values = self._joined(index, factor).add_(residual.to(device))
@@ -145,15 +146,21 @@ class Gradients:
         return quantized.raw.cpu().numpy().data
 
     def _joined(self, index: int, factor: float) -> torch.Tensor:
-        values = torch.cat(list(self._pieces(self._fragments[index], self._device(index)))).float()
+        """Return a new vector. An adapter has hundreds of small gradients, which torch flattens faster than Python."""
+        pieces = list(self._pieces(self._fragments[index], self._device(index)))
+        values: torch.Tensor = _flatten_dense_tensors(pieces)  # type: ignore[no-untyped-call]
+        values = values.to(torch.float32, copy=len(pieces) == 1)  # A single piece is only viewed.
         return values if factor == 1 else values.mul_(factor)
 
     def _pieces(self, segments: Sequence[_Segment], device: torch.device) -> Iterator[torch.Tensor]:
+        """Yield the values of each segment on the device. A whole gradient keeps its shape."""
         zero = torch.zeros(1, dtype=torch.float32, device=device)
         for parameter, start, stop in segments:
             gradient = None if parameter == _PADDING else self.parameters[parameter].grad
             if gradient is None:
                 yield zero.expand(stop - start)
+            elif stop - start == gradient.numel() and not gradient.is_sparse and gradient.device == device:
+                yield gradient
             else:
                 yield _range_of(gradient.to_dense().reshape(-1), start, stop).to(device)
 

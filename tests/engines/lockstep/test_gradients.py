@@ -172,3 +172,11 @@ def test_integers_reach_gradients_in_bfloat16(codec, most):
 def test_a_payload_of_another_size_is_refused():
     with pytest.raises(UnusablePayload, match="256 bytes of fp32 are not a gradient of 128 elements"):
         add_gradients([("fp32", memoryview(bytes(256)))], 128, None)
+
+
+def test_encoding_a_fragment_of_one_gradient_with_a_factor_leaves_that_gradient_as_it_is():
+    parameter = nn.Parameter(torch.zeros(8, 8))
+    parameter.grad = torch.ones(8, 8)
+    payload = Gradients([parameter]).encode(0, "fp32", 0.5)
+    assert payload.cast("f").tolist() == [0.5] * 64
+    assert parameter.grad.eq(1).all()
