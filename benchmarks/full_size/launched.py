@@ -166,7 +166,14 @@ class Launch:
         began = min(event["at"] for reader in self._readers.values() for event in reader.events("began"))
         ended = self._readers[self._row["files_from"]].events("finished")[-1]["at"]
         self._row["seconds"] = round((ended - began) / self._case.stretch, 1)
+        self._row["late_batch_s"] = round(self._late_batch_s() / self._case.stretch, 4)
         self._row |= project.score(self._project, self._case, self._folders)
+
+    def _late_batch_s(self) -> float:
+        """Return the time for each of the script's batches after the first third, which leaves out start and end."""
+        ends = sorted(event["at"] for reader in self._readers.values() for event in reader.events("batch"))
+        late_batches = self._case.epochs * self._case.definition.batches * 2 / 3
+        return (ends[-1] - ends[len(ends) // 3 - 1]) / late_batches
 
     def _keep_logs(self) -> None:
         for folder in (self._project / ".anabranch/1/logs", self._reports, self._kept):

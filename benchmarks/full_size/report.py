@@ -25,6 +25,7 @@ _DETAILS = [
     "workers",
     "commit",
     "seconds",
+    "per late batch",
     "whole command",
     "shares, %",
     "host on",
@@ -145,10 +146,11 @@ def incidents(row: Row) -> list[str]:
 
 def _detail_cells(row: Row) -> list[str]:
     if "workers" not in row:
-        return [row["commit"], *[NOTHING] * 9, "; ".join(incidents(row))]
+        return [row["commit"], *[NOTHING] * 10, "; ".join(incidents(row))]
     return [
         row["commit"],
         f"{row['seconds']:.0f}" if "seconds" in row else NOTHING,
+        f"{row['late_batch_s']:.3f}" if "late_batch_s" in row else NOTHING,
         f"{row['command_s']:.0f}",
         ", ".join(f"{100 * worker['share']:.0f}" for worker in row["workers"].values()),
         row["host_on"],
