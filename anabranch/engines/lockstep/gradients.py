@@ -146,7 +146,7 @@ class Gradients:
         return quantized.raw.cpu().numpy().data
 
     def _joined(self, index: int, factor: float) -> torch.Tensor:
-        """Return a new vector. An adapter has hundreds of small gradients, which torch flattens faster than Python."""
+        """Return a new vector. An adapter has hundreds of small gradients, so torch flattens them all."""
         pieces = list(self._pieces(self._fragments[index], self._device(index)))
         values: torch.Tensor = _flatten_dense_tensors(pieces)  # type: ignore[no-untyped-call]
         values = values.to(torch.float32, copy=len(pieces) == 1)  # A single piece is only viewed.

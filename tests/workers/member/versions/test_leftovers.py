@@ -9,12 +9,13 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.orchestrator.replay.archive import replay_merges
+from anabranch.workers.joining import start_session
 from anabranch.workers.member.updates.transfers import Transfers
 from anabranch.workers.member.versions import initial_model
 from tests.support.downloads import count_downloads
 from tests.support.harness import bench
 from tests.support.training.sessions import joined, parameters, run_model, spec_of, tiny, train_step
-from tests.support.wait import wait_until
+from tests.support.wait import wait_until_sync
 
 HIDDEN = 512
 HALF = 2 * (6 * HIDDEN + 1)  # bytes of the rounded weights, and of their remainder
@@ -52,14 +53,18 @@ async def test_a_worker_with_a_head_start_has_the_remainder_of_the_initial_model
     monkeypatch.setattr(initial_model, "LARGE_MODEL_PARAMETERS", 1)
     model = tiny(hidden=HIDDEN)
     before = bits(parameters(model))
-    async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model, head_start=True) as session:
-        fetcher = session._client.current._fetcher
-        await wait_until(lambda: fetcher.own_remainders, "the run has the initial model")
-        for remainder in fetcher.own_remainders.values():
-            remainder[0] ^= is_damaged
-        await asyncio.to_thread(session.close)
-        assert bits(parameters(model)) == before
-        assert downloaded.total() == HALF * is_damaged
+
+    def join_and_leave(url):
+        with start_session(url, model, None, head_start=True) as session:
+            fetcher = session._client.current._fetcher
+            wait_until_sync(lambda: fetcher.own_remainders, "the run has the initial model")
+            for remainder in fetcher.own_remainders.values():
+                remainder[0] ^= is_damaged
+
+    async with bench(run_url, spec_of(run_name)) as run:
+        await asyncio.to_thread(join_and_leave, run.url)
+    assert bits(parameters(model)) == before
+    assert downloaded.total() == HALF * is_damaged
 
 
 async def test_merges_after_leaving_arrive_as_differences(run_url, run_name, downloaded):
