@@ -173,7 +173,6 @@ class LockstepWorker(JobWorker):
         self._dataset.fill_up_to(self._admission.splitting.least)
         client.keep_local_steps(recipe.method_reason)
         client.invariances = self.optimizer_step.try_invariance()
-        client.times.begin_again()
         if self._has_had_state:
             controls.note_warm_start()
             for scaling in client.scalings:
