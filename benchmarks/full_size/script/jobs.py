@@ -63,10 +63,10 @@ JOBS = {
     "trl-sft": _TRL,
     "trl-sft-cpu": replace(_TRL_CPU, seeds_of="trl-sft"),
     "trl-brief": replace(
-        _TRL, label="24 steps of SmolLM2's LoRA", batches=192, held_out_batches=24, pauses=1, has_short_examples=True
+        _TRL, label="SmolLM2's brief LoRA", batches=192, held_out_batches=24, pauses=1, has_short_examples=True
     ),
     "trl-brief-cpu": replace(
-        _TRL_CPU, label="15 steps of SmolLM2's LoRA without sleeps", batches=120, held_out_batches=16, pauses=1
+        _TRL_CPU, label="SmolLM2's brief LoRA without sleeps", batches=120, held_out_batches=16, pauses=1
     ),
     "sdxl-lora": Job("SDXL LoRA", "sdxl-lora", 1, 1.0, 100),
     "qlora": Job("QLoRA of an 8B model", "qlora", 2, 1.75, 320, accumulation=8),
