@@ -26,6 +26,8 @@ from anabranch.workers.model.devices import is_out_of_memory
 from anabranch.workers.sampling.sources import DatasetSource
 from anabranch.workers.session.participation import Participation
 
+MIN_TIMED_PIECES = 2  # A single one may be unusually short.
+
 #: Adds the gradient of a piece's own mean loss, as in a whole step of the script, and returns that loss.
 Backward = Callable[[Piece], torch.Tensor]
 #: Gets all loaded pieces of a step before any is trained.
@@ -39,7 +41,7 @@ class _PartInProgress:
     tokens: int = 0
     losses: list[torch.Tensor] = field(default_factory=list)
     factor: float = 1.0  # by which the gradients have yet to be multiplied
-    is_given_up: bool = False  # The script has failed on a piece, or the host has dealt the step again.
+    is_given_up: bool = False  # The script has failed on a piece, or the host no longer wants this part.
 
 
 class LockstepWorker(JobWorker):
@@ -357,7 +359,7 @@ class LockstepWorker(JobWorker):
     def train_piece(self, piece: Piece, backward: Backward) -> None:
         """Add a piece's weighted gradient, for a front end that cannot reach the loss before its backward pass."""
         part = self._part
-        part.is_given_up |= not self._has_deal_for(self._position)
+        part.is_given_up |= not self._has_deal_for(self._position) or self._replica.has_local_steps
         if part.is_given_up:
             return
         self._replica.gradients.scale(part.factor / piece.weight)
@@ -370,6 +372,17 @@ class LockstepWorker(JobWorker):
                 raise
             self._keep_whole(f"the script failed on {len(piece.items)} examples ({error!r:.120})")
             part.is_given_up = True
+        else:
+            self._report_first_speed()
+
+    def _report_first_speed(self) -> None:
+        """A job that gives up lockstep within its first step needs no snapshot, and its workers no download."""
+        losses = self._part.losses
+        if self._pace.has_timed_a_part or len(losses) < MIN_TIMED_PIECES:
+            return
+        losses[-1].item()  # This waits for the device.
+        trained = sum(len(piece.items) for piece in self.weighted_pieces[: len(losses)])
+        self._client.report_speeds(0.0, self._pace.first_estimate(trained))
 
     def sum_trained_pieces(self, prepare: Prepare) -> StepSum | None:
         """Like `sum_gradients`, after `train_piece`. After None, the caller must make no step."""

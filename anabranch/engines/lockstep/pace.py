@@ -11,6 +11,7 @@ from anabranch.queue.protocol.messages import Deal
 SAMPLES = 5
 MIN_SAMPLES = 3  # so that a median outvotes one slow step
 LONG_PART_S = 3.0  # No short disturbance distorts such a part, and waiting for two more would cost many seconds.
+UNSEEN_SLOWDOWN = 2.0  # The later examples of a step may be longer than its first ones.
 FIRST_IDLE_STEPS = 8  # A worker without a part forgets its speed after so many steps, and then after twice as many.
 
 
@@ -56,6 +57,18 @@ class StepPace:
         if self._exchange_kind != kind:
             self._exchange_kind = kind
             self._exchanges_s.clear()
+
+    @property
+    def has_timed_a_part(self) -> bool:
+        return self._parts > 0
+
+    def first_estimate(self, trained: int) -> float:
+        """Return a cautious speed with the whole batch, once the device has `trained` examples of the first part.
+
+        The host may give up lockstep for good because of it, so the other examples count as slower than these.
+        """
+        example_s = max(time.monotonic() - self._since, 1e-6) / trained
+        return self._batch / (example_s * (trained + UNSEEN_SLOWDOWN * max(0, self._batch - trained)))
 
     def end_part(self, examples: int) -> None:
         """The caller has waited for its device. The first part may have compiled, so the second replaces it."""

@@ -336,7 +336,7 @@ class Replica:
         return bool(self._overlap.sent) and not self._overlap.is_safe
 
     def _is_wanted(self, deal: Deal) -> bool:
-        return self.deal.number == deal.number and not self._transfers.must_stop
+        return self.deal.number == deal.number and not (self._transfers.must_stop or self.has_local_steps)
 
     def send(self, deal: Deal, trained: TrainedPart) -> None:
         """Answer a deal with the present gradients, unless it has been replaced, or this worker must leave."""

@@ -65,3 +65,12 @@ def test_a_small_part_that_wastes_the_gpu_does_not_lower_the_speed_alone(timed):
     for examples in (8, 8, 2, 2, 2):
         step(examples, 1.0)
     assert measured.speeds() == pytest.approx((2 / 2, 8 / 2))
+
+
+@pytest.mark.parametrize(("trained", "step_s"), [(2, 14.0), (6, 10.0), (8, 8.0)])
+def test_the_first_estimate_is_the_more_cautious_the_fewer_examples_it_has_seen(timed, trained, step_s):
+    measured, _ = timed
+    measured.begin_part(Deal(replicas=[1], parts=[8]))
+    pace.time.now += trained
+    assert not measured.has_timed_a_part
+    assert measured.first_estimate(trained) == pytest.approx(8 / step_s)

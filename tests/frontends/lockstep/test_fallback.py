@@ -12,11 +12,11 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 PACED = {"example_s": 0.004}
 
 
-@pytest.mark.parametrize("script", ["script", "lightning_script"])
-def test_the_user_changes_the_method_of_a_running_job(fleet_of, script):
+@pytest.mark.parametrize(("script", "step"), [("script", "40"), ("lightning_script", "40"), ("script", "1")])
+def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step):
     exact = ["--set", "job.exact_epochs=true"]  # Otherwise the plan may train further examples to save time.
     fleet = fleet_of(script, exact, model="regression", batch=8, accumulation=1, examples=200)
-    fleet.start_together(a={"cues": {"40": "mark, join changed"}, **PACED}, b=PACED)
+    fleet.start_together(a={"cues": {step: "mark, join changed"}, **PACED}, b=PACED)
     fleet.await_mark("a")
     assert CliRunner().invoke(app, ["set", fleet.host.url, "job.method=local"]).exit_code == 0
     fleet.mark("changed")

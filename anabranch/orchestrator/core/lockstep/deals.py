@@ -77,7 +77,8 @@ def is_outdated(state: State, job: JobState, lockstep: Lockstep, now: float) -> 
     has_joiner = exchange.can_repeat and any(
         replicas.can_join_at_once(state, lockstep, one) for one in replicas.joiners(state, lockstep, now)
     )
-    return is_too_fine or has_joiner or exchange.wants_snapshot or _is_over(job, lockstep)
+    leaves_at_once = exchange.can_repeat and _can_fall_back(state, lockstep, now)
+    return is_too_fine or has_joiner or leaves_at_once or exchange.wants_snapshot or _is_over(job, lockstep)
 
 
 def _is_over(job: JobState, lockstep: Lockstep) -> bool:

@@ -14,7 +14,7 @@ from anabranch.queue.protocol.messages import REASON_LIMIT
 
 
 def request(state: State, reason: str) -> None:
-    """Let a job in lockstep change to local steps after its current step. The first reason counts."""
+    """Let a job in lockstep change to local steps as soon as it has a current snapshot. The first reason counts."""
     if state.lockstep is not None and not state.lockstep.local_because:
         state.lockstep.local_because = reason[:REASON_LIMIT]
 

@@ -81,7 +81,7 @@ def review(state: State, now: float) -> Iterator[Instruction]:
 
 
 def planned(state: State, lockstep: Lockstep, now: float) -> Iterator[Instruction]:
-    """Carry out the new `State.plan`. Only a joiner is a reason to replace the current deal."""
+    """Carry out the new `State.plan`. Only a joiner or the end of lockstep is a reason to replace the deal."""
     if state.plan.local_because:
         fallback.request(state, state.plan.local_because)
     if state.job is not None and state.initialized and deals.is_outdated(state, state.job, lockstep, now):

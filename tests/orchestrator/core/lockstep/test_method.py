@@ -89,6 +89,13 @@ def test_a_slow_link_gets_local_steps_before_it_has_carried_a_gradient():
     assert all(len(deal.replicas) <= 1 for deal in told(msg.Deal, fleet.log))
 
 
+def test_a_job_that_gives_up_its_first_step_keeps_the_initial_model_that_its_workers_have():
+    fleet = adapter_on_four(100)
+    fleet.until(lambda: fleet.has_local_steps, within_s=5)
+    assert {fragment.version for fragment in fleet.state.fragments} == {0}
+    assert fleet.state.job.settled == 0
+
+
 def test_the_setting_keeps_lockstep_on_a_slow_link():
     fleet = adapter_on_four(100, method="lockstep")
     fleet.reach(10)
