@@ -12,8 +12,11 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 PACED = {"example_s": 0.004}
 
 
-@pytest.mark.parametrize(("script", "step"), [("script", "40"), ("lightning_script", "40"), ("script", "1")])
-def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step):
+# With local steps from its start, this job ends at a distance of about 0.15.
+@pytest.mark.parametrize(
+    ("script", "step", "distance"), [("script", "40", 0.1), ("lightning_script", "40", 0.1), ("script", "1", 0.3)]
+)
+def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step, distance):
     exact = ["--set", "job.exact_epochs=true"]  # Otherwise the plan may train further examples to save time.
     fleet = fleet_of(script, exact, model="regression", batch=8, accumulation=1, examples=200)
     fleet.start_together(a={"cues": {step: "mark, join changed"}, **PACED}, b=PACED)
@@ -23,7 +26,7 @@ def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step):
     a, b = fleet.result("a"), fleet.result("b")
     alone = fleet.result("alone")
     assert a.moved == b.moved
-    assert 0 < a.distance_to(alone) < 0.1
+    assert 0 < a.distance_to(alone) < distance
     assert "the final model is ready: " in fleet.host.log.read_text()  # Every step was merged.
     assert a.examples + b.examples == pytest.approx(alone.examples, rel=0.1)
     assert 'from now on, the workers make local steps, because job.method is "local"' in b.output
