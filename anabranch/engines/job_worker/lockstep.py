@@ -376,7 +376,7 @@ class LockstepWorker(JobWorker):
             self._report_first_speed()
 
     def _report_first_speed(self) -> None:
-        """A job that gives up lockstep within its first step needs no snapshot, and its workers no download."""
+        """Report a speed within the first part, since a job that gives up lockstep then needs no snapshot."""
         losses = self._part.losses
         if self._pace.has_timed_a_part or len(losses) < MIN_TIMED_PIECES:
             return
