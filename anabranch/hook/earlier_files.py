@@ -1,8 +1,8 @@
 """Keeps the files of a script's earlier start out of its sight, from its restart until it has rejoined its job.
 
-A trainer or a loop with `share` that found its own outputs would take another path than the other workers: it might
-resume from them, refuse its output folder, or choose another one. `launch/ssh/remote/restart.py` therefore moves them
-to the folder `earlier` in the worker's own. Each file is in one of its two places however a process ends.
+A script that found its own outputs would take another path than the other workers: it might resume from them,
+refuse its output folder, or choose another one. `launch/ssh/remote/restart.py` therefore moves them to the folder
+`earlier` in the worker's own. Each file is in one of its two places however a process ends.
 
 This module needs only the standard library.
 """
@@ -32,10 +32,19 @@ _TABLES = (".csv", ".tsv", ".jsonl", ".txt")
 _TIME = re.compile(rb"\d{4}-\d\d-\d\d[T ][\d:.,]+|\b1\d{9}(\.\d+)?")  # at which a row was written
 _NUMBER = re.compile(rb"(?<![\w@/-])\d")
 _TRAINER = "trainer"  # This folder has a file for each job that the script has finished, named by their order.
+_FOLLOWER = "follower"  # With this file, the script needs its own files only if no other worker trains.
 
 
-def note_needs(own_folder: str, *, needs_own_files: bool) -> None:
-    """Record whether the script can continue only from its own checkpoint, as an unchanged loop does."""
+def note_needs(own_folder: str, *, needs_own_files: bool, only_without_peer: bool = False) -> None:
+    """Record whether the script can continue only from its own checkpoint, as an unchanged loop does.
+
+    A loop with a loader needs that `only_without_peer`. If it resumed, its loader would have another order than the
+    running job's, so it must begin anew and catch up.
+    """
+    with suppress(OSError):
+        Path(own_folder, _FOLLOWER).unlink(missing_ok=True)
+        if only_without_peer:
+            Path(own_folder, _FOLLOWER).touch()
     if needs_own_files:
         shutil.rmtree(Path(own_folder, _TRAINER), ignore_errors=True)
     else:
@@ -49,7 +58,10 @@ def note_finished_job(own_folder: str, index: int) -> None:
         Path(own_folder, _TRAINER, str(index)).touch(exist_ok=False)
 
 
-def may_set_aside(own_folder: str) -> bool:
+def may_set_aside(own_folder: str, *, has_peer: bool) -> bool:
+    """The script `has_peer` if another worker runs that has begun among the launch's first files."""
+    if has_peer and Path(own_folder, _FOLLOWER).exists():
+        return True
     return Path(own_folder, _TRAINER).is_dir() or marks.stamps_at_first_join(own_folder) is None
 
 

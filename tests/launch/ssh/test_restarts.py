@@ -34,8 +34,8 @@ def join(worker, index=0):
     worker.join()
 
 
-def begin_afresh(worker):
-    restart.begin_afresh(worker.place, worker.store)
+def begin_afresh(worker, has_peer=False):
+    return restart.begin_afresh(worker.place, worker.store, has_peer=has_peer)
 
 
 @pytest.fixture
@@ -117,8 +117,19 @@ def test_a_loop_keeps_the_checkpoint_from_which_it_resumes(worker):
     train(worker)
     earlier_files.note_needs(worker.place, needs_own_files=True)
     written = tree(worker)
-    begin_afresh(worker)
+    assert not begin_afresh(worker, has_peer=True)
     assert tree(worker) == written
+
+
+def test_a_loop_with_a_loader_resumes_only_if_no_other_worker_has_the_job(worker):
+    first = tree(worker)
+    train(worker)
+    earlier_files.note_needs(worker.place, needs_own_files=True, only_without_peer=True)
+    written = tree(worker)
+    assert not begin_afresh(worker)
+    assert tree(worker) == written
+    assert begin_afresh(worker, has_peer=True)
+    assert tree(worker) == first
 
 
 def test_a_file_stays_if_its_original_cannot_be_had(worker):

@@ -1,4 +1,4 @@
-"""Gives a restarted trainer the files that it had at its first start. `hook/earlier_files.py` returns its own."""
+"""Gives a restarted script the files that it had at its first start. `hook/earlier_files.py` returns its own."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ from anabranch.launch.ssh.remote import folder, keeper, manifest
 from anabranch.launch.ssh.remote.store import Store, key_of
 
 
-def begin_afresh(place: str, store: str) -> None:
+def begin_afresh(place: str, store: str, *, has_peer: bool) -> bool:
     """Set the script's outputs aside, and replace the project's files that it has changed or deleted.
 
-    A file stays if the machine's store no longer has its original, or if the setup command has written it.
+    A file stays if the machine's store no longer has its original, or if the setup command has written it. Returns
+    False, and changes nothing, if the script needs its own files.
     """
     keeper.end_previous(place)
     earlier_files.put_back(place)
-    if not earlier_files.may_set_aside(place):
-        return
+    if not earlier_files.may_set_aside(place, has_peer=has_peer):
+        return False
     layout = FileLayout.read(place)
     state = folder.read_state(Path(place))
     project = manifest.read(place)
@@ -44,6 +45,7 @@ def begin_afresh(place: str, store: str) -> None:
     earlier_files.set_aside(place, [*new, *(written.keys() & originals)], originals)
     _remove_empty_folders(layout, {*map(layout.path_of, project["folders"]), *state.get("empty_folders", ())})
     _provide(place, originals, project, entries)
+    return True
 
 
 def _downloads(place: str, new: Mapping[str, os.stat_result], sent: Collection[str]) -> set[str]:
@@ -82,5 +84,4 @@ def _provide(place: str, names: Collection[str], project: dict[str, Any], entrie
 
 
 if __name__ == "__main__":
-    begin_afresh(**json.load(sys.stdin))
-    sys.stdout.write("\nnull\n")
+    sys.stdout.write(f"\n{json.dumps(begin_afresh(**json.load(sys.stdin)))}\n")

@@ -277,6 +277,7 @@ class WorkerPool:
             self._output.line,
             self._should_train,
             self._count_workers,
+            lambda: any(other.runs_from_the_start for other in self._runs),
             self._supply,
         )
         worker.may_be_running = may_be_running

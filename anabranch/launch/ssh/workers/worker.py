@@ -76,6 +76,7 @@ class RemoteWorker:
         on_line: Callable[[RemoteWorker, str], None],
         should_train: Callable[[Machine, WorkerSlot], Awaitable[bool]],
         count_workers: Callable[[], int],
+        has_running_job: Callable[[], bool],
         supply: Supply,
     ) -> None:
         self.machine = machine
@@ -100,6 +101,7 @@ class RemoteWorker:
         self._hosting = hosting
         self._should_train = should_train
         self._count_workers = count_workers
+        self._has_running_job = has_running_job
         self._folder = WorkerFolder(launch, machine, self.name, supply)
         self.inputs = InputWatcher(launch, machine, self.name)
         self.route = WorkerRoute(launch, hosting, machine, self.name, self.process)
@@ -109,6 +111,12 @@ class RemoteWorker:
     @property
     def is_active(self) -> bool:
         return self.state in (WorkerState.PREPARING, WorkerState.RUNNING)
+
+    @property
+    def runs_from_the_start(self) -> bool:
+        """Whether its script is running, and cannot have resumed from a checkpoint of this launch."""
+        is_running = self.state is WorkerState.RUNNING and self.machine.shell.is_connected
+        return is_running and not self._folder.has_own_files
 
     async def remove_links(self) -> None:
         await self._folder.remove_links()
@@ -200,7 +208,7 @@ class RemoteWorker:
         raise ConnectionLost("the connection has ended")
 
     async def _prepare_start(self) -> StartRequest:
-        await self._folder.prepare()
+        await self._folder.prepare(self._has_running_job)
         self.inputs.begin_start()
         self.route.begin_start()
         if not self._may_start_early():

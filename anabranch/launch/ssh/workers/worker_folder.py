@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from shlex import quote
 from typing import Any
@@ -31,6 +32,7 @@ class WorkerFolder:
 
     def __init__(self, launch: LaunchContext, machine: Machine, worker: str, supply: Supply) -> None:
         self.has_placeholders = False
+        self.has_own_files = False  # The script was last started among the files that it had written before.
         self._supply = supply
         self._placing: dict[str, Any] = {"project": "", "has_view": False, "shown": {}, "replaced": {}}
         self._launch = launch
@@ -84,8 +86,8 @@ class WorkerFolder:
             lines.append(f"export PYTHONPATH={quote(':'.join(paths))}${{PYTHONPATH:+:$PYTHONPATH}}")
         return "\n".join(lines)
 
-    async def prepare(self) -> None:
-        """Give the worker the project as it was when the launch began. A restarted loop keeps its own files."""
+    async def prepare(self, has_peer: Callable[[], bool]) -> None:
+        """Give the worker the project as it was when the launch began. A restarted loop may keep its own files."""
         record = self._launch.record
         machine = self._machine
         async with machine.folders_lock:
@@ -95,7 +97,8 @@ class WorkerFolder:
             self._note_tree()
             await link_check.run(self._launch, machine, self.path, self._placing["links"])
             if not is_new:
-                await machine.call_remote("begin_afresh", restart.__name__, place=self.path, store=machine.store)
+                request = {"place": self.path, "store": machine.store, "has_peer": has_peer()}
+                self.has_own_files = not await machine.call_remote("begin_afresh", restart.__name__, **request)
                 return
             self._note_placing(manifest)
             if record.setup:
