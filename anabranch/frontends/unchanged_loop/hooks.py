@@ -62,6 +62,16 @@ def hand_over() -> None:
         loop.hand_over()
 
 
+def _training_seed(common_seed: int) -> int:
+    """Return the seed of a loader's processes. The host knows the `common_seed`, but not the script's key."""
+    from anabranch.frontends.unchanged_loop.evidence.obstacles import has_started_for_equal_workers
+    from anabranch.identity.disclosure.keys import script_key
+
+    if has_started_for_equal_workers():
+        return int(script_key().digest(common_seed, 15), 16)
+    return secrets.randbits(62)
+
+
 class _UnchangedLoop:
     """Observes a plain PyTorch script's loaders, backward passes and steps, for the current `LoopWorker`."""
 
@@ -158,9 +168,9 @@ class _UnchangedLoop:
             may_train = worker.mode.may_train_now()
         if may_train:
             source.try_dataset()
-        if may_train and not source.is_read_by_all:  # A stream's seed may decide its order too.
-            return secrets.randbits(62)
-        return seed
+        if not may_train or source.is_read_by_all:  # A stream's seed may decide its order too.
+            return seed
+        return _training_seed(seed)
 
     def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, TrackedBatch]:
         is_list = source.has_indices and hasattr(indices, "__getitem__")
@@ -346,10 +356,7 @@ class _UnchangedLoop:
         pace = ScriptPace(position=batches.position, accumulation=max(1, accumulation))
         if is_first_job:
             self._catch_up.note_arrival()
-        follows_loader = batches.takes_one_at_a_time
-        admitted = admit(
-            trained, source, batch_size, loss, pace, follows_loader=follows_loader, follows_lead=self._follows_lead
-        )
+        admitted = admit(trained, source, batch_size, loss, pace, batches, follows_lead=self._follows_lead)
         batches.position += admitted.resumed_steps
         loop = LoopSetup(
             trained,

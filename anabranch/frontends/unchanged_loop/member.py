@@ -94,11 +94,11 @@ class LoopMember:
         self._host_move = HostMove(admitted, self._lockstep.leave_host, self._parts.stack)
         self._brief_partner = BriefPartner(admitted.link, admitted.limits) if brief_run.current() else None
         self._advice = Advice(admitted.limits)
-        self._advice.announce(admitted.session.name, loop.loss, admitted.lockstep)
+        self._advice.announce(admitted.session.name, loop.loss, admitted.lockstep, admitted.grain)
         warn_of_a_shared_folder(self._parts.stack)
         note_lead(is_lead=False)
         if own_folder():
-            earlier_files.note_needs(own_folder(), needs_own_files=True)
+            earlier_files.note_needs(own_folder(), needs_own_files=True, only_without_peer=source is not None)
 
     def _attach_to_pauses(self, loop: LoopSetup) -> None:
         admitted = self._admitted
@@ -146,18 +146,19 @@ class LoopMember:
             self._exchange_updates()
             self._keep_pace()
             self._pacing.begin_step()
-        if self.steps <= ARRIVAL_STEPS and self._lockstep.is_active and self._admitted.has_whole_steps:
-            # Such a script may keep masks of its own, which a worker cannot derive for the steps that it misses.
-            self._arrivals.wait(self._position, self._lockstep.give_snapshot)
         if self.await_deal() and self._batches.has_batch_boundaries:  # Otherwise the step has begun already.
             self._pacing.begin_step()
 
     def await_deal(self) -> bool:
         """In lockstep, wait for the deal of the current step, and return whether it has. The weights may change."""
-        has_waited = self._lockstep.is_active and not self.must_restart and self._lockstep.await_deal()
-        if has_waited:
-            self._follow_host()
-        return has_waited
+        if self.steps <= ARRIVAL_STEPS and self._lockstep.lacks_deal and self._admitted.has_whole_steps:
+            # Such a script may keep masks of its own, which a worker cannot derive for the steps that it misses.
+            self._arrivals.wait(self._position, self._lockstep.give_snapshot)
+        if self.must_restart or not self._lockstep.lacks_deal:
+            return False
+        self._lockstep.await_deal()
+        self._follow_host()
+        return True
 
     def after_backward(self, batch: TrackedBatch) -> None:
         self._pacing.timing.end_pass(is_own=batch.is_own)
@@ -285,6 +286,8 @@ class LoopMember:
         if self._lockstep.is_active and (obstacle := self._obstacle_to_lockstep()):
             self._lockstep.demand_local_steps(obstacle)
         self._course.after_step()
+        if self._admitted.may_start_in_lockstep and self._course.has_evaluated_elsewhere:
+            self._course.ask_to_start_again(Obstacle.OWN_COURSE)
         self.ending.start_again_if_asked()
         self._parts.guards.stop_if_harmed()
 
@@ -303,12 +306,15 @@ class LoopMember:
     @property
     def _could_have_lockstep(self) -> bool:
         """Whether the job has had local steps from its start only because they seemed to suit its script."""
-        has_obstacle = self._evidence.obstacle is not None or not self._batches.takes_one_at_a_time
-        return self._admitted.lockstep is None and self._admitted.has_whole_steps and not has_obstacle
+        admitted = self._admitted
+        fits = admitted.may_start_in_lockstep and admitted.has_whole_steps and self._evidence.obstacle is None
+        return fits and admitted.lockstep is None
 
     def _obstacle_to_lockstep(self) -> str:
         if self._admitted.has_whole_steps:  # One worker's gradient counts, whatever the script does with it.
-            return Obstacle.DIVERGENCE.value if self._lockstep.has_diverged else self._parts.turns.lockstep_obstacle
+            if self._lockstep.has_diverged:
+                return Obstacle.DIVERGENCE.value
+            return "" if self._batches.source is None else self._parts.turns.lockstep_obstacle
         has_slices = self._lockstep.dealer.divides_batches
         if self._evidence.obstacle is not None and not (has_slices and self._evidence.allows_slices):
             return self._evidence.obstacle.value
@@ -391,6 +397,7 @@ class LoopMember:
                 self._past.note_save()
             elif trigger in EVALUATING:
                 self._catch_up.note_evaluation(self._batches.position, is_missed=self._pauses.is_missed)
+                self._course.note_evaluation(may_be_random=self._parts.turns.may_act_at_random)
 
     def before_save(self, file: Any) -> None:
         self._saves.note_save(file)
@@ -484,7 +491,7 @@ class LoopMember:
             self._move_to,
             has_seen_result=has_seen_result,
             is_at_repetition=is_at_repetition,
-            may_start_in_lockstep=continues and self._could_have_lockstep,
+            continues=continues,
             problem_of_files=problem or self._problem_of_spare(),
             saves=0 if self._admitted.resumed_steps else self._saves.count,
         )

@@ -11,7 +11,7 @@ import torch
 from anabranch.engines.optimizer import warm_start
 from anabranch.frontends.unchanged_loop.catching_up import CatchUp
 from anabranch.frontends.unchanged_loop.evidence.examination import Examination
-from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, Obstacle
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Evidence, obstacle_of_earlier_start
 from anabranch.frontends.unchanged_loop.evidence.optimizer_checks import OptimizerChecks
 from anabranch.frontends.unchanged_loop.guards import Guards
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
@@ -31,7 +31,6 @@ from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parame
 from anabranch.frontends.unchanged_loop.turns.running_statistics import RunningStatistics
 from anabranch.frontends.unchanged_loop.turns.skipped_turns import SkippedTurns
 from anabranch.frontends.unchanged_loop.turns.turn_taking import TurnTaking
-from anabranch.hook.options import launched
 
 
 class LoopSetup(NamedTuple):
@@ -66,13 +65,20 @@ class LoopParts:
         self.store = admitted.controls.store
         self.stack = ExitStack()
         self.evidence = Evidence()
+        self._has_whole_steps = admitted.has_whole_steps
+        self._batches = loop.batches
         self.mode = ScriptMode(loop.trained.roots, loop.batches)
         self._attach_to_steps(admitted, loop)
         self._prepare_turns(admitted, loop, on_inference)
         self._prepare_slices(admitted, loop)
-        options = launched()
-        if options is not None and options.obstacle:
-            self.evidence.refuse(Obstacle[options.obstacle])
+        if (obstacle := obstacle_of_earlier_start()) is not None:
+            self.evidence.refuse(obstacle)
+        self.share_draws(0)
+
+    def share_draws(self, unused_batches: int) -> None:
+        """If all workers compute each step, give them the same random numbers for the script's next batch."""
+        if self._has_whole_steps and self.lockstep.is_active:
+            self.draws.share((self._batches.position, unused_batches))
 
     def _attach_to_steps(self, admitted: Admitted, loop: LoopSetup) -> None:
         optimizers = loop.trained.optimizers

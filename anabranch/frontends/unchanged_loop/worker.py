@@ -99,6 +99,7 @@ class LoopWorker:
         self._turns.before_batch(source)
         self.member.before_training_batch()
         self.parts.draws.use_own()
+        self.parts.share_draws(1 + len(source.unused))
 
     def deliver(self, source: LoaderPass, batch: TrackedBatch, data: Any) -> Any:
         """Return what the script gets for a batch."""

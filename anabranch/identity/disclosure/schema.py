@@ -96,7 +96,7 @@ FACTS: dict[str, Content] = {
     # `unchanged_loop/membership/course.py`:
     "workers that start again": "numbers",
     "reason to start again|too late to start again|early end at a repetition|skipped batches": "numbers",
-    r"(end|missed pauses) of worker \d+|position after \d+ trained batches \d+": "numbers",
+    r"(end|missed pauses) of worker \d+|position after \d+ trained batches \d+|evaluation after batch \d+": "numbers",
     r"(actions in )?pause at \d+": "numbers",  # `unchanged_loop/past/history.py`
     r"run \d+ in (W&B|MLflow)( without worker \d+)?": "own",  # its id (`hook/trackers/runs.py`)
     r"name of worker \d+": "own",  # `unchanged_loop/past/exchange.py`

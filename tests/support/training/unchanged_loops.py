@@ -673,6 +673,58 @@ def with_rmsprop():
     evaluate(model)
 
 
+def pruned_without_loader():
+    """It draws its batches itself, and masks weights at random from its tenth step on."""
+    model, optimizer, _ = usual()
+    rows = Rows(960)
+    weight = model[0].weight
+    mask = torch.ones_like(weight)
+    for number in range(1, 61):
+        step(model, optimizer, rows[torch.randint(len(rows), (BATCH,))])
+        if number == 10:
+            mask = torch.randperm(weight.numel()).view_as(weight) % 2
+        weight.data.mul_(mask)
+    evaluate(model)
+    machine.note(zeros=int((weight == 0).sum()))
+
+
+def repeats_rollouts():
+    """Like PPO, it ends the updates on each rollout once its outputs have moved far enough."""
+    model, optimizer, _ = usual()
+    rows = Rows(960)
+    for _ in range(12):
+        numbers = torch.randint(len(rows), (4 * BATCH,))
+        with torch.no_grad():
+            before = model(rows.inputs[numbers])
+        for part in torch.cat([torch.randperm(len(numbers)) for _ in range(4)]).split(BATCH):
+            optimizer.zero_grad()
+            outputs = model(rows.inputs[numbers[part]])
+            criterion(outputs, rows.labels[numbers[part]], numbers[part]).backward()
+            optimizer.step()
+            machine.note(rate=optimizer.param_groups[0]["lr"])
+            if (outputs - before[part]).square().mean().item() > 0.004:
+                break
+    evaluate(model)
+
+
+def stops_at_a_low_loss():
+    """It accumulates two batches with dropout, and ends once their loss is low."""
+    model = network(nn.Dropout(0.1))
+    optimizer = torch.optim.Adam(model.parameters(), 3e-3)
+    losses = []
+    for batch in DataLoader(Rows(BATCH * 2000), BATCH):
+        loss = loss_of(model, batch)
+        losses.append(loss.item())
+        loss.backward()
+        if len(losses) % 2 == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+            if max(losses[-2:]) < 0.05:
+                break
+    machine.note(losses=losses[-2:])
+    evaluate(model)
+
+
 def sums_squared_gradients():
     """It measures the importance of its weights in a pass without steps, between two passes that train."""
     model, optimizer, loader = usual(examples=3200)

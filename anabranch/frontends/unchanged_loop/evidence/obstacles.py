@@ -10,6 +10,7 @@ from enum import Enum
 from anabranch.engines.facts import JobFacts
 from anabranch.frontends.unchanged_loop.states import LoopEvent, Shortcuts, after
 from anabranch.hook.brief import brief_run
+from anabranch.hook.options import launched
 from anabranch.workers.common.notes import show
 
 log = logging.getLogger("anabranch.worker")
@@ -38,6 +39,7 @@ class Obstacle(Enum):
     OWN_FAILURE = "does something that Anabranch has failed to repeat"
     DIVERGENCE = "changes its model by values that differ between the workers, such as its training loss"
     OWN_STEPS = "may end with another model under local steps"
+    OWN_COURSE = "evaluates or ends at other steps on each worker, as when it decides by its training loss"
 
     @property
     def remedy(self) -> str:
@@ -49,6 +51,11 @@ class Obstacle(Enum):
         return self not in _AGAINST_SLICES
 
     @property
+    def needs_equal_workers(self) -> bool:
+        """Whether a spare that trains a copy of its own would end at another step, or with another model."""
+        return self in (Obstacle.OTHER_COURSE, Obstacle.OWN_STEPS, Obstacle.OWN_COURSE)
+
+    @property
     def number(self) -> int:
         return list(Obstacle).index(self)
 
@@ -57,7 +64,13 @@ class Obstacle(Enum):
         return dict(enumerate(cls)).get(number, cls.UNKNOWN)
 
 
-_AGAINST_SLICES = (Obstacle.CARRIED_STATE, Obstacle.STATE_PER_EXAMPLE, Obstacle.OTHER_COURSE, Obstacle.DIVERGENCE)
+_AGAINST_SLICES = (
+    Obstacle.CARRIED_STATE,
+    Obstacle.STATE_PER_EXAMPLE,
+    Obstacle.OTHER_COURSE,
+    Obstacle.DIVERGENCE,
+    Obstacle.OWN_COURSE,
+)
 
 #: Each completes "To divide it, …".
 _REMEDIES = {
@@ -81,7 +94,20 @@ _REMEDIES = {
     Obstacle.OWN_FAILURE: "keep batches and outputs to plain tensors in tuples, lists or dicts",
     Obstacle.DIVERGENCE: "base such decisions on a validation, on the step's number or on the gradients",
     Obstacle.OWN_STEPS: "accumulate several batches in each step or pass --loss, and use links that allow lockstep",
+    Obstacle.OWN_COURSE: "base such decisions on a validation or on the step's number",
 }
+
+
+def obstacle_of_earlier_start() -> Obstacle | None:
+    """Return the obstacle for which `anabranch launch` has started the script a second time."""
+    options = launched()
+    return Obstacle[options.obstacle] if options is not None and options.obstacle else None
+
+
+def has_started_for_equal_workers() -> bool:
+    """Whether the script has started again, so that all workers compute the same values in each step."""
+    obstacle = obstacle_of_earlier_start()
+    return obstacle is not None and obstacle.needs_equal_workers
 
 
 class Evidence:

@@ -11,21 +11,25 @@ from torch.utils.data import DataLoader
 
 from anabranch.engines.departure import UNFINISHED
 from anabranch.engines.facts import JobFacts
-from anabranch.engines.method import Method, choose_method
+from anabranch.engines.method import Method, choose_method, setting_of
 from anabranch.engines.optimizer.response import OptimizerResponse, response_of, summarize
 from anabranch.engines.recipe_check import RecipeCheck
 from anabranch.engines.selection import JobChoice, choice_of, join_job
 from anabranch.engines.verification import check_joined
 from anabranch.errors import UsageError
-from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
+from anabranch.frontends.unchanged_loop.evidence.obstacles import (
+    has_started_for_equal_workers,
+    obstacle_of_earlier_start,
+)
 from anabranch.frontends.unchanged_loop.link import RunLink
 from anabranch.frontends.unchanged_loop.membership import returning
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.patches.loaders import LoaderPass
 from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits, limits_for
+from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.tracking.registry import Trained, parameters_of
 from anabranch.hook.brief import brief_run
-from anabranch.hook.options import launched, note_unfinished, with_launch_options
+from anabranch.hook.options import note_unfinished, with_launch_options
 from anabranch.identity.script import Script
 from anabranch.queue.protocol.messages import Capacity, JobRecipe, JobStatus, ScriptPace
 from anabranch.workers.common.notes import rank_and_size, show
@@ -52,6 +56,7 @@ class Admitted(NamedTuple):
     recipe_check: RecipeCheck
     grain: int = 1  # of its parts in lockstep
     has_whole_steps: bool = False  # In lockstep, one replica's gradient would stand for each.
+    may_start_in_lockstep: bool = False  # A second start would let all workers compute the same values.
     lockstep: JobRecipe | None = None  # the job's recipe, if that begins in lockstep
     local_because: str = ""  # why this worker needs local steps nevertheless
     resumed_steps: int = 0  # of this job, which the script's checkpoint has
@@ -64,15 +69,14 @@ def admit(
     batch: int,
     loss: str,
     pace: ScriptPace,
+    batches: BatchTracker,
     *,
-    follows_loader: bool,
     follows_lead: bool,
 ) -> Admitted:
     """Join the script's job.
 
-    `source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced. The script
-    `follows_loader` if it takes one batch at a time from that. A worker `follows_lead` if its script has loaded other
-    weights than the lead worker's, with which the job must begin.
+    `source` is None for a loop without a loader, and `loss` is "" unless the batches may be sliced. A worker
+    `follows_lead` if its script has loaded other weights than the lead worker's, with which the job must begin.
 
     Raises `UsageError` if the script cannot be a worker, and `SystemExit` if it comes too late.
     """
@@ -95,7 +99,7 @@ def admit(
         try:
             steps = returning.confirmed_steps(start, session._on_rank_0(lambda controls: controls))
             pace = pace.model_copy(update={"position": pace.position + steps})
-            admitted = _enter(session, trained, script, source, pace, follows_loader=follows_loader)
+            admitted = _enter(session, trained, script, source, pace, batches)
             return admitted._replace(resumed_steps=steps, data_files=files)
         except BaseException as error:
             session.__exit__(type(error), error, None)
@@ -153,23 +157,19 @@ def _frozen_for_now(trained: Trained) -> list[Any]:
 
 def _needs_own_steps(controls: Controls, check: RecipeCheck) -> bool:
     """Such a script gets lockstep even if its steps stay whole. An earlier start or another worker may know that."""
-    options = launched()
     job = controls.client.job
-    is_known = options is not None and options.obstacle == Obstacle.OWN_STEPS.name
-    return is_known or bool(check.doubt()) or (job is not None and job.recipe.lockstep)
+    return has_started_for_equal_workers() or bool(check.doubt()) or (job is not None and job.recipe.lockstep)
 
 
-def _obstacles(controls: Controls, trained: Trained, *, fits_lockstep: bool) -> dict[str, bool]:
+def _obstacles(controls: Controls, trained: Trained, *, fits_lockstep: bool, are_equal: bool) -> dict[str, bool]:
     """List the reasons against lockstep that show in the first step. Each completes "the script …"."""
     assert controls.store is not None
-    options = launched()
     synchronized = set(map(id, controls.store.parameters))
     optimized = (one for optimizer in trained.optimizers for one in parameters_of(optimizer))
-    must_compute_all = options is not None and options.obstacle not in ("", Obstacle.OWN_STEPS.name)
     return {
         "has a single batch in each step, which must stay whole": not fits_lockstep,
         "trains a tensor outside its model": any(p.requires_grad and id(p) not in synchronized for p in optimized),
-        "must compute all of its batches": must_compute_all,
+        "must compute all of its batches": obstacle_of_earlier_start() is not None and not are_equal,
     }
 
 
@@ -179,8 +179,7 @@ def _enter(
     script: Script,
     source: LoaderPass | None,
     pace: ScriptPace,
-    *,
-    follows_loader: bool,
+    batches: BatchTracker,
 ) -> Admitted:
     batch = script.loader.batch_size
     controls = session._on_rank_0(lambda controls: controls)
@@ -188,19 +187,22 @@ def _enter(
     if incarnation is None:
         _give_up(session.stopped)
     settings = incarnation.settings
+    are_equal = has_started_for_equal_workers() and batches.allows_whole_steps
     limits = limits_for(
         batch,
         trained.model,
         settings.job.micro_batch,
-        has_known_loss=bool(script.options),
+        has_known_loss=bool(script.options) and not are_equal,
         has_own_batches=source is not None and source.has_own_batches,
     )
     responses = [response_of(optimizer) for optimizer in trained.optimizers]
-    grain = limits.even_part if follows_loader and pace.accumulation == 1 else batch
+    grain = limits.even_part if batches.takes_one_at_a_time and pace.accumulation == 1 else batch
+    if are_equal:
+        grain = batch * pace.accumulation
     recipe_check = RecipeCheck(controls, trained.model, trained.optimizers)
     has_whole_steps = grain >= batch * pace.accumulation
-    fits_lockstep = not has_whole_steps or (follows_loader and _needs_own_steps(controls, recipe_check))
-    method = choose_method(controls, _obstacles(controls, trained, fits_lockstep=fits_lockstep))
+    fits_lockstep = not has_whole_steps or (batches.allows_whole_steps and _needs_own_steps(controls, recipe_check))
+    method = choose_method(controls, _obstacles(controls, trained, fits_lockstep=fits_lockstep, are_equal=are_equal))
     brief_run.note(grain=grain)
     own = _recipe_of(script, pace, method, responses, measures_rates=settings.measures_rates)
     link = RunLink(controls)
@@ -226,6 +228,7 @@ def _enter(
         recipe_check,
         grain,
         has_whole_steps,
+        batches.allows_whole_steps and obstacle_of_earlier_start() is None and setting_of(controls) != "local",
         lockstep,
         _reason_against(method, own, status.recipe),
     )

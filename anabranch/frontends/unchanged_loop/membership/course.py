@@ -1,8 +1,9 @@
-"""Compares where the workers' scripts end. Each decides by its own values, so they may disagree.
+"""Compares where the workers' scripts evaluate and end. Each decides by its own values, so they may disagree.
 
 Suppose that a script stops when its loss no longer changes. A repetition has exactly the last loss, so one worker's
 script ends while another trains on. The shorter course never counts. If the job is young, all workers start again
-without repetitions. Otherwise the longer course decides, unless it ends at a repetition too.
+and compute every batch with the same weights and draws. Otherwise the longer course decides, unless it ends at a
+repetition too.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
 from anabranch.frontends.unchanged_loop.turns.skipped_turns import SKIPS_FACT
 
 YOUNG_S = 300.0  # Starting again costs at most so much training.
+COMPARED_EVALUATIONS = 256  # Each adds a fact to the job.
 SKIPPING_S = 10.0  # A worker that has skipped more batches gets so long to make up for them.
 AGAIN_FACT = "reason to start again"
 _WORKERS_FACT = "workers that start again"
@@ -30,9 +32,9 @@ WORKER_FACTS = (_END_FACT, _MISSED_FACT, NAME_FACT, SKIPS_FACT)  # An incarnatio
 
 
 class Course:
-    """Compares where the workers' scripts end, since each stops by its own values and they may disagree.
+    """Compares where the workers' scripts evaluate and end, since each decides by its own values.
 
-    Call `after_step` and `before_pause` during a job, and `note_end` when the script has made its last step.
+    Call `after_step`, `before_pause` and `note_evaluation` during a job, and `note_end` after the script's last step.
     """
 
     def __init__(self, link: RunLink, facts: JobFacts, batches: BatchTracker, *, is_first_job: bool) -> None:
@@ -44,6 +46,8 @@ class Course:
         self._first_missed_pause = math.inf
         self._ended_at = 0.0
         self._uncounted_batches = 0
+        self._evaluated_at = batches.position
+        self._compared_evaluations: list[tuple[str, int]] = []  # the fact of each, and its position here
 
     def note_save(self) -> None:
         self._has_saved = True
@@ -86,6 +90,22 @@ class Course:
     def furthest_equal_position(self) -> int:
         """Return the highest position at which any worker has paused after as many trained batches as this one."""
         return int(max([self._batches.position, *self._facts.series(self._positions_fact)]))
+
+    def note_evaluation(self, *, may_be_random: bool) -> None:
+        """Tell the others where the script evaluates. PPO, for example, ends a rollout's updates by its outputs."""
+        previous = self._evaluated_at
+        position = self._evaluated_at = self._batches.position
+        is_comparable = position != previous and not (may_be_random or self._batches.skipped)
+        if is_comparable and self._is_young and len(self._compared_evaluations) < COMPARED_EVALUATIONS:
+            fact = f"evaluation after batch {previous}"
+            self._facts.propose(fact, position)
+            self._compared_evaluations.append((fact, position))
+
+    @property
+    def has_evaluated_elsewhere(self) -> bool:
+        """Whether another worker's script has made the last evaluation earlier or later than this one."""
+        latest = self._compared_evaluations[-1:]
+        return any(self._facts.known(fact) not in (None, position) for fact, position in latest)
 
     # --- the end ------------------------------------------------------------------------------------------
 
@@ -137,10 +157,13 @@ class Course:
 
     # --- starting again -----------------------------------------------------------------------------------
 
+    @property
+    def _is_young(self) -> bool:
+        return time.monotonic() < self._young_until and not self._facts.known(_OLD_FACT)
+
     def ask_to_start_again(self, obstacle: Obstacle) -> bool:
         """Return False if it is too late for that."""
-        is_young = time.monotonic() < self._young_until and not self._facts.known(_OLD_FACT)
-        if not is_young or self._link.status.stage != "training":
+        if not self._is_young or self._link.status.stage != "training":
             return False
         status = self._link.status
         self._facts.agree(_WORKERS_FACT, 1 + len(status.others) + len(status.spares))

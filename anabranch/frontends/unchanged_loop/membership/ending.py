@@ -56,6 +56,7 @@ class JobEnding:
         self._session = admitted.session
         self._link = admitted.link
         self._facts = admitted.facts
+        self._may_start_in_lockstep = admitted.may_start_in_lockstep
         self._catch_up = catch_up
         self._pauses = pauses
         self._course = course
@@ -84,14 +85,14 @@ class JobEnding:
         *,
         has_seen_result: bool,
         is_at_repetition: bool,
-        may_start_in_lockstep: bool,
+        continues: bool,
         problem_of_files: str,
         saves: int,
     ) -> None:
         """Wait for the job's end, after the script has made its last step and its work is merged.
 
         `move_to` reports a later position, at which another worker has made the same steps. A script that
-        `may_start_in_lockstep` goes on to another job, so only its own values can have ended this one early.
+        `continues` goes on to another job, so only its own values can have ended this one early.
         `saves` counts the files that it has saved, or is 0 if it has begun from a checkpoint of the job.
 
         Raises:
@@ -101,9 +102,9 @@ class JobEnding:
         workers = 1 + len(self._link.status.others)
         doubt = self._await_end(move_to, checksum, saves, is_at_repetition=is_at_repetition)
         position = self._course.furthest_equal_position()
-        if may_start_in_lockstep and self._link.status.stage == "training" and self._course.is_outlasted():
-            self._course.ask_to_start_again(Obstacle.OWN_STEPS)
         problem = doubt or self._other_end(position, is_at_repetition=is_at_repetition)
+        if self._may_start_in_lockstep and (continues or not self._had_other_weights) and self._course.is_outlasted():
+            self._course.ask_to_start_again(Obstacle.OWN_COURSE)
         self.start_again_if_asked()
         if problem and self._session.stopped:
             self.leave(self._session.stopped, contribute=False)
@@ -182,11 +183,15 @@ class JobEnding:
             return "the script has ended at another step on each worker, whenever it got its last loss a second time"
         return ""
 
+    @property
+    def _had_other_weights(self) -> bool:
+        """Whether the script has seen other weights than the job's at a pause, which may explain an early end."""
+        return self._course.has_missed_earlier or self._link.is_resting or self._pauses.is_retraced
+
     def _other_end(self, position: int, *, is_at_repetition: bool) -> str:
         """Say why the job has not ended at this position, or return ""."""
         if self._link.status.stage == "training":
-            had_other_weights = self._course.has_missed_earlier or self._link.is_resting or self._pauses.is_retraced
-            is_misled = is_at_repetition and self._course.is_outlasted() and not had_other_weights
+            is_misled = is_at_repetition and self._course.is_outlasted() and not self._had_other_weights
             if is_misled and not self._course.ask_to_start_again(Obstacle.OTHER_COURSE):
                 self._course.note_misled_end()
             if self._course.is_outlasted():

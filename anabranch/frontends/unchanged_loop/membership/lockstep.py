@@ -138,10 +138,13 @@ class LoopLockstep:
 
     # --- before a step ------------------------------------------------------------------------------------
 
-    def await_deal(self) -> bool:
-        """Return whether it has waited, which it does once in each step. The weights may change."""
-        if self._is_dealt:
-            return False
+    @property
+    def lacks_deal(self) -> bool:
+        """Whether the job is in lockstep, and `await_deal` is still due in the current step."""
+        return self.is_active and not self._is_dealt
+
+    def await_deal(self) -> None:
+        """Wait for this worker's task in the current step. The weights may change."""
         replica = self._replica
         self._is_dealt = True
         self._place = "before a step"
@@ -159,7 +162,6 @@ class LoopLockstep:
             self._pace.begin_part(task)
         elif task is None and replica.has_local_steps:
             self._begin_local_steps(had_state=had_state)
-        return True
 
     def _begin_local_steps(self, *, had_state: bool) -> None:
         """A replica keeps its weights, since the script may have changed them after the job's last snapshot."""

@@ -105,6 +105,11 @@ class Repeater:
         """
         self._draws.share(None if self._other_data.draws_same_data else place)
 
+    @property
+    def needs_shared_draws(self) -> bool:
+        """Whether a repetition has shown that a loop without a loader does not draw each whole batch at random."""
+        return self._other_data.draws_same_data is False
+
     def watch(self) -> None:
         """Begin a real batch, and keep the last record."""
         self.end()

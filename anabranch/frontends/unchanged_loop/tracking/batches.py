@@ -39,6 +39,7 @@ class BatchTracker:
         batch: The last batch that was used.
         reused: The steps in a row that have reused batches which the script has kept, as in `itertools.cycle`.
         skipped_slices: The slices and copies that the script has received since its last backward pass.
+        has_pass: Whether the current step has had a backward pass. An optimizer's closure makes it only later.
     """
 
     def __init__(self) -> None:
@@ -52,6 +53,7 @@ class BatchTracker:
         self.batch: TrackedBatch | None = None
         self.reused = 0
         self.skipped_slices = 0
+        self.has_pass = False
         self._has_scored_a_pass = False
         self._altered_pass: LoaderPass | None = None  # the last one with a slice or a copy
         self._recent: dict[int, LoaderPass] = {}  # that have delivered since the last backward pass, the latest last
@@ -116,6 +118,11 @@ class BatchTracker:
         if self._mixed or self._has_lost_read_ahead or self._fetches_early or self.uses < self._uncertain_until:
             return False
         return not (self._took_several >= SEVERAL_STEPS or self._smallest_use > 1 or self.reused)
+
+    @property
+    def allows_whole_steps(self) -> bool:
+        """Within a job's first step, whether all workers could compute each step in lockstep."""
+        return self.takes_one_at_a_time or (self.source is None and self.has_pass)
 
     def observe_read_ahead(self, source: LoaderPass, forwarded: list[TrackedBatch], *, is_last_chance: bool) -> bool:
         """Correct the estimate by the batches that have reached a forward pass. Return whether the
@@ -231,6 +238,7 @@ class BatchTracker:
         else:
             batches = []
         self._has_stepped = False
+        self.has_pass = True
         self.skipped_slices = 0
         if not batches:
             return []
@@ -332,6 +340,7 @@ class BatchTracker:
         batches = self._step
         self._step = []
         self._has_stepped = True
+        self.has_pass = False
         self.further_sources.end_step()
         if batches:
             self.step_lengths.append(len(batches))

@@ -119,6 +119,13 @@ class TurnTaking:
         return ""
 
     @property
+    def may_act_at_random(self) -> bool:
+        """Whether the script may be computing a batch with this worker's own draws, as for self-conditioning."""
+        if not self._tracker.has_loader:
+            return not self._repeater.needs_shared_draws
+        return self.batch is not None and self.batch.state in (BatchState.OWN, BatchState.FOREIGN)
+
+    @property
     def _may_repeat(self) -> bool:
         return self._evidence.shortcuts is Shortcuts.ALLOWED
 
