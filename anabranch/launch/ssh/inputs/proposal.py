@@ -42,6 +42,7 @@ _DATA_KEY = re.compile(r"(\w+_)?(data|datasets?|train|val|valid|test|images|labe
 _OUTPUT_KEY = re.compile(r"project|(\w+_)?results|training_folder|workspace_dir|output_\w*destination")
 _IMPORT = re.compile(r"^(?:from|import) (\w+)", re.MULTILINE)
 _PATTERN = re.compile(r"(?<![\w./~*-])[\w./~-]*\w/[\w./*-]*\*[\w./*-]*")  # also within a query
+_CACHE_NAME = re.compile(r"""["'/]\.cache["'/]|user_cache_(dir|path)""")
 _STARTUP_FILE = re.compile(r"/\.(\w*(rc|profile|history|login)|zshenv|config/(autostart|systemd))(/|$)")
 
 
@@ -169,6 +170,17 @@ class _Search:
                 self._take_variable(name)
         while self._files:
             self._read(*self._files.popleft())
+        self._take_own_caches()
+
+    def _take_own_caches(self) -> None:
+        """Propose `~/.cache/nanochat` for a project with the package `nanochat`, whose code computes that path."""
+        root = self._folders.root
+        packages = (file.parent for pattern in ("*/__init__.py", "src/*/__init__.py") for file in root.glob(pattern))
+        for package in sorted(packages):
+            cache = f"~/.cache/{package.name}"
+            is_named = (_CACHE_NAME.search(settings_text.read(str(file))) for file in package.glob("*.py"))
+            if os.path.isdir(os.path.expanduser(cache)) and any(is_named):
+                self._take(Value("path", cache, cache), _Source(self._shown(str(package)), self._start, False))
 
     def _take_tool(self, tool: tool_settings.ToolSettings | None) -> None:
         if tool is None:

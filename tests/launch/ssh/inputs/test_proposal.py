@@ -315,3 +315,11 @@ def test_the_user_learns_that_a_list_of_paths_was_cut(launch, home, monkeypatch,
     assert "not read all" not in launch("--on=a", "--trust")[0]
     monkeypatch.setattr(module, limit, value)
     assert "has not read all of files.txt. If the rest" in launch("--on=a")[0]
+
+
+def test_a_packages_own_folder_in_the_cache_is_proposed(home):
+    write(home, ".cache/chat/tokenizer/words.pkl", ".cache/tasks/other.bin", "lab/chat/__init__.py")
+    write(home, "lab/chat/common.py", text="base = os.path.join(home, '.cache', 'chat')")
+    write(home, "lab/tasks/__init__.py")
+    [named] = propose(home, "python", "-m", "scripts.train").paths
+    assert (named.path, named.spelling, named.is_approved) == (str(home / ".cache/chat"), "home", False)
