@@ -6,7 +6,7 @@ The leader computes them from its statuses. The terminal, the page, the trackers
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from statistics import fmean
 from typing import Any
@@ -18,6 +18,7 @@ LOSS_WINDOW_S = 5.0
 RATE_WINDOW_S = 30.0
 RATE_WINDOW_STEPS = 6
 MIN_RATE_S = 1.0
+STEP_TOLERANCE = 1.5  # A gap of more usual steps is a pause or a standstill.
 ADVANCES = 300  # changes of the progress from which the time remaining is estimated
 FLEET_CHANGE = 0.1  # Earlier rates no longer hold once the number of workers has changed by this share.
 
@@ -71,7 +72,8 @@ class Rates:
             self._advances.append((now, done))
         self._done = done
         self._samples.append((now, counters))
-        window_s = max(RATE_WINDOW_S, RATE_WINDOW_STEPS * (shown.get("averages", {}).get("step_s") or 0.0))
+        step_s = shown.get("averages", {}).get("step_s") or _usual_gap_s([at for at, _ in self._advances])
+        window_s = max(RATE_WINDOW_S, RATE_WINDOW_STEPS * step_s)
         while now - self._samples[0][0] > window_s:
             self._samples.popleft()
             self._is_window_full = True
@@ -80,11 +82,13 @@ class Rates:
         """Return a counter's rate, or None if the measurement is too short."""
         since, first = self._samples[0]
         until, last = self._samples[-1]
-        if not self._is_window_full:
-            increases = (
-                later for earlier, later in pairwise(self._samples) if later[1][counter] > earlier[1][counter]
-            )
-            since, first = next(increases, (since, first))
+        increases = [later for earlier, later in pairwise(self._samples) if later[1][counter] > earlier[1][counter]]
+        # A window that begins or ends within a long step would have its time without its tokens, or the reverse.
+        longest_step_s = STEP_TOLERANCE * _usual_gap_s([at for at, _ in increases])
+        if increases and (not self._is_window_full or increases[0][0] - since <= longest_step_s):
+            since, first = increases[0]
+        if increases and until - increases[-1][0] <= longest_step_s:
+            until = increases[-1][0]
         if until - since < MIN_RATE_S:
             return None
         return max(0.0, last[counter] - first[counter]) / (until - since)
@@ -95,6 +99,10 @@ class Rates:
             return None
         since, before = self._advances[0]
         return max(0.0, self._all_work - self._done) * (self._samples[-1][0] - since) / (self._done - before)
+
+
+def _usual_gap_s(times: Sequence[float]) -> float:
+    return (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else 0.0
 
 
 def _work(shown: Mapping[str, Any]) -> tuple[float | None, float | None]:
