@@ -149,6 +149,12 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
         names = several([member.name for member in new])
         verb = "joins" if len(new) == 1 else "join"
         return Finding("joining", f"{names} {verb}", "a new worker downloads the global model before its first step")
+    if all(member.stepped_at is None for member in workers):
+        return Finding(
+            "no steps",
+            "no worker has finished a step yet",
+            "a long step or a compilation explains that; otherwise see the workers' logs",
+        )
     if not advancing:
         return Finding(
             "no steps",

@@ -166,6 +166,12 @@ def joining(*names: str) -> Bench:
     return bench
 
 
+def in_a_long_first_step() -> Bench:
+    bench = joining("ada", "bob")
+    bench.elapse(2 * diagnosis.PATIENCE_S)
+    return bench
+
+
 def below_quorum() -> Bench:
     bench = pair(quorum=4)
     bench.steps(a=1, b=1)
@@ -185,6 +191,7 @@ def below_quorum() -> Bench:
         (left_alone, "no worker", "no live worker; start one"),
         (without_data, "no data left", "no data left: data.epochs is reached; to continue training"),
         (all_stuck, "no steps", "no worker is making progress; "),
+        (in_a_long_first_step, "no steps", "no worker has finished a step yet; a long step or a compilation"),
         (nothing_arrives, "standstill", "nothing is merged although workers train: rounds keep failing (quorum 0"),
         (refused_each_time, "standstill", "nothing is merged although workers train: rounds keep failing (work "),
         (merging_for_ever, "standstill", "nothing is merged although workers train: "),
