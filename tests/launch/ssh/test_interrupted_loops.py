@@ -1,6 +1,8 @@
-"""A loop with `share` is restarted and moved as a trainer is."""
+"""A loop is restarted and moved as a trainer is."""
 
+import json
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -37,6 +39,21 @@ def test_a_killed_loop_starts_as_it_did_the_first_time_and_keeps_its_files(tidy)
     launch.ends()
     assert_trained(tidy, lost_steps=0)
     assert (tidy.project / "out/log.csv").read_text().split() == ["epoch", *map(str, range(EPOCHS))]
+
+
+def test_an_unchanged_loop_that_would_resume_returns_to_the_running_job(tidy):
+    shutil.copy(Path(tidy_loop.__file__).with_name("resuming_loop.py"), tidy.project / "train.py")
+    launch = tidy.launch("gpu1,gpu2")
+    tidy.joined("gpu1", "gpu2")
+    launch.until(lambda: "saved epoch 2\n" in tidy.log("gpu2"), "gpu2 has a checkpoint")
+    tidy.scripts("gpu2")[0].kill()
+    tidy.joined("gpu2", times=2)
+    tidy.pace.touch()
+    launch.ends()
+    assert tidy.log("gpu2").count("saved epoch 1\n") == 2
+    assert "job 2" not in tidy.log("gpu2")
+    result = json.loads((tidy.project / "out/result.json").read_text())
+    assert result == {"slope": pytest.approx(3, abs=0.01), "first": 0}
 
 
 @pytest.mark.release
