@@ -41,6 +41,7 @@ def test_a_killed_loop_starts_as_it_did_the_first_time_and_keeps_its_files(tidy)
     assert (tidy.project / "out/log.csv").read_text().split() == ["epoch", *map(str, range(EPOCHS))]
 
 
+@pytest.mark.release
 def test_an_unchanged_loop_that_would_resume_returns_to_the_running_job(tidy):
     shutil.copy(Path(tidy_loop.__file__).with_name("resuming_loop.py"), tidy.project / "train.py")
     launch = tidy.launch("gpu1,gpu2")

@@ -1,0 +1,1 @@
+"""Launches of nanoGPT, nanochat and llama2.c, as they are cloned."""
