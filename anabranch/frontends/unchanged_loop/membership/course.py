@@ -94,7 +94,8 @@ class Course:
     def note_evaluation(self, *, may_be_random: bool) -> None:
         """Tell the others where the script evaluates. PPO, for example, ends a rollout's updates by its outputs."""
         previous = self._evaluated_at
-        position = self._evaluated_at = self._batches.position
+        position = self._batches.position
+        self._evaluated_at = position
         is_comparable = position != previous and not (may_be_random or self._batches.skipped)
         if is_comparable and self._is_young and len(self._compared_evaluations) < COMPARED_EVALUATIONS:
             fact = f"evaluation after batch {previous}"
