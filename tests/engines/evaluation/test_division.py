@@ -24,7 +24,8 @@ def job(tmp_path):
         def start(kind, *settings, names="ab", **options):
             workers = Workers(tmp_path, stack)
             workers.script, workers.forks = evaluating_scripts, True
-            run = stack.enter_context(up(tmp_path / "run", "--set", "workers.heartbeat_s=2", *settings))
+            host = up(tmp_path / "run", "--set", "workers.heartbeat_s=2", *settings, checks_pace=False)
+            run = stack.enter_context(host)
             workers.together(run.url, names, kind, **options)
             return workers
 

@@ -44,20 +44,22 @@ class Result:
 class Fleet:
     """A host and its workers, which end when `stack` closes. All run the script with the same `options`."""
 
-    def __init__(self, folder, stack, script="script", settings=(), declared_loss="", **options):
-        """`declared_loss` is the launches' `--loss`."""
+    def __init__(self, folder, stack, script="script", settings=(), declared_loss="", checks_pace=False, **options):
+        """`declared_loss` is the launches' `--loss`. A host that `checks_pace` acts on the real times of the steps."""
         self.folder = folder
         self._stack = stack
         self._script = script
         self._settings = settings
         self._loss = declared_loss
+        self._checks_pace = checks_pace
         self._options = options
         self.processes = {}
         self.start("alone", is_alone=True)
         self.start_host()
 
     def start_host(self, *settings):
-        self.host = self._stack.enter_context(up(self.folder / "run", *SETTINGS, *self._settings, *settings))
+        host = up(self.folder / "run", *SETTINGS, *self._settings, *settings, checks_pace=self._checks_pace)
+        self.host = self._stack.enter_context(host)
 
     def kill_and_restart_host(self, with_server=True):
         (os.killpg if with_server else os.kill)(self.host.child.pid, signal.SIGKILL)

@@ -33,7 +33,7 @@ def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step, di
 
 
 def test_a_slow_link_ends_lockstep_before_any_gradient_has_crossed_it(fleet_of):
-    fleet = fleet_of(model="regression", width=1000, steps=100_000)
+    fleet = fleet_of(model="regression", width=1000, steps=100_000, checks_pace=True)
     fleet.send("alone", signal.SIGKILL)
     fleet.start("near", cues={"5": "mark"}, **PACED)
     fleet.await_mark("near")
@@ -43,7 +43,7 @@ def test_a_slow_link_ends_lockstep_before_any_gradient_has_crossed_it(fleet_of):
 
 
 def test_a_trainer_with_another_optimizer_keeps_its_own_steps_on_a_slow_link(fleet_of):
-    fleet = fleet_of(model="regression", width=1000, steps=200, arguments={"optim": "adagrad"})
+    fleet = fleet_of(model="regression", width=1000, steps=200, arguments={"optim": "adagrad"}, checks_pace=True)
     fleet.start("near", cues={"5": "mark, join far-may-have-come"}, **PACED)
     fleet.await_mark("near")
     fleet.start("far", link="&max_upload=8Mbit", **PACED)

@@ -18,6 +18,7 @@ import torch
 from tests.support.training.job_scripts import wait_at_gate
 
 HELD_OUT, BATCH, EPOCHS, EPOCH_STEPS = 250, 8, 3, 12
+DAWDLE_S = 1.0
 DEFAULTS = {"width": 1, "keeps": False, "dies": "", "batch_s": 0.07, "example_s": 0.01, "gate": "", "arguments": {}}
 
 
@@ -31,13 +32,14 @@ def held_out():
 
 
 class Net(torch.nn.Module):
-    def __init__(self, example_s=0.0):
+    def __init__(self, take_time=None):
         super().__init__()
         torch.manual_seed(0)
-        self.layer, self.example_s = torch.nn.Linear(8, 2), example_s
+        self.layer, self.take_time = torch.nn.Linear(8, 2), take_time
 
     def forward(self, number, inputs, labels):
-        time.sleep(self.example_s * len(inputs) * (self.training and torch.is_grad_enabled()))
+        if self.training and torch.is_grad_enabled():
+            self.take_time(len(inputs))
         logits = self.layer(inputs)
         return {"loss": torch.nn.functional.cross_entropy(logits, labels), "logits": logits}
 
@@ -170,7 +172,14 @@ def main(kind, folder, name, options):
     options = DEFAULTS | json.loads(options)
     torch.set_num_threads(1)
     run = {"trainer": trainer, "lightning": lightning}[kind]
-    history = run(Net(options["example_s"]), options, Path(folder) / f"{name}.steps")
+
+    def take_time(examples):
+        """A worker dawdles until all that waited at the gate train, so that none misses the first evaluation."""
+        Path(folder, f"trains.{name}").touch()
+        is_ahead = len(list(Path(folder).glob("trains.*"))) < len(list(Path(folder).glob("go.*")))
+        time.sleep(options["example_s"] * examples + DAWDLE_S * is_ahead)
+
+    history = run(Net(take_time), options, Path(folder) / f"{name}.steps")
     (Path(folder) / f"{name}.json").write_text(json.dumps(history))
 
 

@@ -799,6 +799,8 @@ def own_optimizer():
 
 def main():
     step_clock.time = SimpleNamespace(monotonic=lambda: machine.trained_s)
+    end_step = step_clock.StepClock.end  # The simulated clock has none of the real waits that a worker deducts.
+    step_clock.StepClock.end = lambda clock, size, excluded_s=0.0: end_step(clock, size)
     if machine.quirks.get("has_slow_link"):
         link.SLOW_PAUSE_S = 0.0
     arrivals.ARRIVAL_S = machine.quirks.get("arrival_s", arrivals.ARRIVAL_S)
