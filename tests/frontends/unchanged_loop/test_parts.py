@@ -201,10 +201,10 @@ def test_a_factor_applies_once_and_the_loss_is_seen_without_the_scalers(stack):
     assert weight.grad.item() == -3 * 4
 
 
-def check_of(declared, loss_of, seed):
+def check_of(declared, loss_of, seed, part=16):
     check, draw = LossCheck(declared), np.random.default_rng(seed)
     for step in range(200):
-        size = 64 if check.wants_whole_batch() else 16
+        size = 64 if check.wants_whole_batch() else part
         if check.verdict is None:
             check.observe(TrackedBatch(64, size), torch.tensor(loss_of(size, draw) * 0.9**step))
     return check.verdict
@@ -233,6 +233,11 @@ def test_a_false_declaration_is_never_confirmed_and_neither_is_a_loss_without_a_
         is DeclarationVerdict.NEITHER
     )
     assert check_of("mean", lambda size, draw: 0.0, 0) is DeclarationVerdict.UNSURE
+
+
+@pytest.mark.parametrize("part", [32, 48, 60])
+def test_the_noise_of_large_slices_confirms_no_false_declaration(part):
+    assert DeclarationVerdict.CONFIRMED not in {check_of("mean", summed_loss, seed, part) for seed in range(50)}
 
 
 def test_a_loss_that_is_not_finite_only_on_slices_contradicts_the_declaration():

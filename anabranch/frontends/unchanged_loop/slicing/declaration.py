@@ -3,6 +3,9 @@
 Suppose that a quarter of a batch has the loss 1.9, and the whole batches before and after it have 2.1 and 2.0. A mean
 would be about 2.05, and a sum about 0.51. The *exponent* of this sample is 0 at the first value and 1 at the second.
 Losses are noisy, so only a consistent deviation contradicts the declaration.
+
+Only a slice of at most half the batch gives a sample. With 30 examples of 32, a mean and a sum differ by 6 %, and
+noise would often confirm the wrong one. Of any two workers, one has such a slice.
 """
 
 from __future__ import annotations
@@ -52,6 +55,10 @@ class LossCheck:
         self._recent: deque[tuple[TrackedBatch, torch.Tensor]] = deque(maxlen=3)
         self._deviations: list[float] = []
 
+    @property
+    def has_samples(self) -> bool:
+        return bool(self._deviations)
+
     def wants_whole_batch(self, number: int | None = None) -> bool:
         """Count a batch, and return whether it must stay whole for the comparison. Those with even numbers must."""
         if self.verdict is not None:
@@ -66,7 +73,7 @@ class LossCheck:
         is_sliced = [batch.size < batch.whole for batch in batches]
         if is_sliced == [False, True, False]:
             before, between, after = (float(loss) for _, loss in self._recent)
-            is_comparable = batches[0].whole == batches[1].whole == batches[2].whole
+            is_comparable = batches[0].whole == batches[1].whole == batches[2].whole >= 2 * batches[1].size
             if math.isfinite(before * after) and not math.isfinite(between):  # as is the mean of no terms
                 self.verdict = DeclarationVerdict.NEITHER
             elif is_comparable and 0 < before * after < math.inf:

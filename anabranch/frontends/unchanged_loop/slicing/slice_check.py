@@ -79,7 +79,12 @@ class SliceCheck:
     def wants_whole_batch(self) -> bool:
         """Call this for each batch that could be sliced. Any thread may do so."""
         has_evidence = self._trained_batches > 0
-        return not (self.allows_slices and has_evidence) or self._loss_check.wants_whole_batch()
+        return not (self.allows_slices and has_evidence) or (self._compares and self._loss_check.wants_whole_batch())
+
+    @property
+    def _compares(self) -> bool:
+        """Whether this worker checks `--loss`. One whose slices give no samples relies on another's evidence."""
+        return self._loss_check.verdict is None and (self._loss_check.has_samples or not self._is_confirmed)
 
     def wants_whole_step(self, step: int) -> bool:
         """Like `wants_whole_batch`, in lockstep. All replicas alternate in the same steps, until one has evidence."""
@@ -98,7 +103,7 @@ class SliceCheck:
             divisors = [divisor for root in backward.roots for divisor in divisors_of(root)]
             if divisors != self._divisors.setdefault((batch.size, self._passes, len(divisors)), divisors):
                 self.refuse(SliceObstacle.UNEQUAL_TOKENS)
-        if is_first and self._loss_check.verdict is None:
+        if is_first and self._compares:
             self._loss_check.observe(batch, backward.loss)
         verdict = self._loss_check.verdict
         if verdict in _OF_VERDICT and not (verdict is DeclarationVerdict.UNSURE and self._is_confirmed):
