@@ -32,6 +32,20 @@ class _WorkerSpeed:
     overhead: float = 0.0
     measured_s: float = 0.0
     reported: float = 0.0  # A spare repeats its last report, which has more noise than the average.
+    done: float = 0.0  # the job's work when this speed was last counted
+    work: float = 0.0  # that the job has done since the speed was first known
+    weighted_s: float = 0.0  # the sum of each piece of that work times the `batch_s` of its time
+
+    def count_work(self, done: float) -> None:
+        work = max(0.0, done - self.done)
+        self.done = done
+        self.work += work
+        self.weighted_s += work * self.batch_s
+
+    @property
+    def mean_batch_s(self) -> float:
+        """Its time for an average batch of the job so far. A machine may be busy for a while, or batches may grow."""
+        return self.weighted_s / self.work if self.work else self.batch_s
 
 
 def _weight(passed_s: float, measured_s: float) -> float:
@@ -69,11 +83,13 @@ class Measurements:
                 others = 1 - job.batches[number] / sum(job.batches.values())
                 saved = times.saved_s / (times.saved_s + times.script_s)
                 self._divided_evaluation = min(1.0, max(self._divided_evaluation, saved / others))
+        for speed in self.speeds.values():
+            speed.count_work(job.done)
 
     def _observe_speed(self, job: JobState, number: int, capacity: Capacity, passed_s: float) -> None:
         batch = job.recipe.batch
         batch_s = batch / capacity.alone_per_s
-        speed = self.speeds.setdefault(number, _WorkerSpeed(batch_s))
+        speed = self.speeds.setdefault(number, _WorkerSpeed(batch_s, done=job.done))
         if max(batch_s, speed.batch_s) > TOLERANCE * min(batch_s, speed.batch_s):
             speed.measured_s = 0.0  # The machine has changed.
         weight = _weight(passed_s, speed.measured_s)
@@ -197,11 +213,11 @@ class Measurements:
         if not training:
             return None
         oldest = max(training, key=lambda times: times.elapsed_s)
-        fastest = min(reports, key=lambda number: self.speeds[number].batch_s)
+        fastest = min(reports, key=lambda number: self.speeds[number].mean_batch_s)
         script_s = oldest.script_s + oldest.saved_s
         if reports[fastest].pauses and oldest.evaluation_s:
             script_s *= reports[fastest].evaluation_s / oldest.evaluation_s
-        batch_s = self.speeds[fastest].batch_s
+        batch_s = self.speeds[fastest].mean_batch_s
         return ((1 + oldest.batches) * batch_s + script_s) / (batch_s + oldest.elapsed_s + oldest.batches * end_s)
 
 

@@ -71,6 +71,16 @@ def test_a_slow_worker_that_has_joined_first_neither_delays_the_job_nor_flatters
     assert progress.speedup(loop.bench.state, loop.bench.state.job) == pytest.approx(180 / loop.bench.now, rel=0.05)
 
 
+def test_a_slow_last_epoch_does_not_flatter_the_speedup_of_the_earlier_ones():
+    loop = unequal([1, 1], evaluation_s=0.1)
+    loop.run(epochs=3)
+    before = progress.speedup(loop.bench.state, loop.bench.state.job)
+    for worker in loop.workers.values():
+        worker.speed, worker.slowness = 0.5, 2
+    loop.run(epochs=4)
+    assert progress.speedup(loop.bench.state, loop.bench.state.job) == pytest.approx(before, rel=0.05)
+
+
 @pytest.mark.slow
 def test_a_single_workers_long_evaluation_is_no_hang_although_a_spare_waits_for_its_weights():
     loop = LinkedLoop(2, 30.0)
