@@ -127,6 +127,12 @@ class HostClient:
         """Tell the host from now on if the script needs its own steps."""
         self._recipe_check = RecipeCheck(self._controls, model, optimizers)
 
+    def observe_batches(self, batches: Sequence[Any]) -> None:
+        """Call this with the batches that the worker is about to train."""
+        if self._recipe_check is not None:
+            for batch in batches:
+                self._recipe_check.observe(batch)
+
     def take_discarded_load(self) -> bool:
         """Whether weights that the script had loaded were discarded since the last call."""
         return self._controls.weight_checks.take_discarded_load()
@@ -247,8 +253,9 @@ class HostClient:
         self._report(self._with_times(self.chooser.sizes.capacity.model_copy(update=speeds)))
 
     def _report(self, capacity: Capacity) -> None:
-        doubt = "" if self._recipe_check is None else self._recipe_check.doubt()
-        findings = {"expected_workers": self._expected_workers, "against_local_steps": doubt}
+        findings: dict[str, Any] = {"expected_workers": self._expected_workers}
+        if (check := self._recipe_check) is not None:
+            findings |= {"against_local_steps": check.doubt(), "pretraining": check.pretraining.finding}
         self._vitals.capacity = capacity.model_copy(update=findings)
 
     def _with_times(self, capacity: Capacity) -> Capacity:

@@ -12,9 +12,10 @@ from typing import Any
 
 import torch
 
-from anabranch.engines import method
+from anabranch.engines import meeting, method
 from anabranch.engines.optimizer.prodigy import is_prodigy
 from anabranch.engines.optimizer.response import steps_like_adam
+from anabranch.engines.pretraining import PretrainingCheck
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.session.controls import Controls
 
@@ -22,11 +23,16 @@ _HALF_PRECISION = (torch.bfloat16, torch.float16)
 
 
 class RecipeCheck:
-    """Watches a script for anything that speaks against local steps, since it may begin to prune hours later."""
+    """Watches a script for anything that speaks against local steps, since it may begin to prune hours later.
+
+    Attributes:
+        pretraining: Finds out whether local steps need another merge rule.
+    """
 
     def __init__(self, controls: Controls, model: torch.nn.Module, optimizers: Sequence[Any]) -> None:
         self._controls = controls
         self._doubt = ""
+        self.pretraining = PretrainingCheck(model, optimizers)
         if not self._is_overruled:
             self._doubt = doubt_at_start(model, [inner(optimizer) for optimizer in optimizers])
         if not (self._is_overruled or self._doubt):
@@ -35,6 +41,10 @@ class RecipeCheck:
     @property
     def _is_overruled(self) -> bool:
         return method.setting_of(self._controls) == "local"
+
+    def observe(self, batch: Any) -> None:
+        """Take in a batch that this worker trains, or the arguments that the model gets for it."""
+        self.pretraining.observe(batch, len(meeting.training_workers(self._controls)))
 
     def doubt(self) -> str:
         """Say why the job needs the script's own steps, or return "". It completes "the script …"."""

@@ -109,9 +109,14 @@ class MergeRules:
                 allowed = ", ".join(map(repr, get_args(Rule)))
                 raise SpecError(f"merge.{key} = {rule!r}: allowed are {allowed}; choose one of them")
 
-    def for_job(self, *, averaged: bool, plain: bool) -> MergeRules:
-        """Return the rules of a job. A `plain` one does not `lift`, which would change the script's optimizer."""
-        matrix = "radial" if plain and self.matrix == "lift" else self.matrix
+    def for_job(self, *, averaged: bool, plain: bool, orthogonal: bool = False) -> MergeRules:
+        """Return the rules of a job. A `plain` one does not `lift`, which would change the script's optimizer.
+
+        It takes the `orthogonal` step instead while it pre-trains a language model.
+        """
+        matrix = self.matrix
+        if plain and matrix == "lift":
+            matrix = "orthogonal" if orthogonal else "radial"
         longest = LONGEST_IN_A_JOB if plain and averaged else LONGEST
         return replace(self, matrix=matrix, averaged=averaged, longest=longest)
 

@@ -41,6 +41,7 @@ def next_version(
     last: bool = False,
     averaged: bool = False,
     plain: bool = False,
+    orthogonal: bool = False,
     share: float = 1.0,
     map_blocks: MapBlocks = map,
 ) -> VersionData | str:
@@ -58,11 +59,12 @@ def next_version(
         last: Whether to round the version, so that workers can compute its second half without a download.
         averaged: See `MergeRules`.
         plain: See `MergeRules.for_job`.
+        orthogonal: See `MergeRules.for_job`.
         share: A factor above 0 for the outer learning rate, which does not apply to buffers.
         map_blocks: Maps a function over blocks of elements, possibly in several threads.
     """
     if averaged or plain:
-        merger = replace(merger, rules=merger.rules.for_job(averaged=averaged, plain=plain))
+        merger = replace(merger, rules=merger.rules.for_job(averaged=averaged, plain=plain, orthogonal=orthogonal))
     merger = replace(merger, outer=replace(merger.outer, lr=share * merger.outer.lr))
     advance = partial(
         merger.advance,

@@ -297,6 +297,7 @@ class World:
             last=order.last,
             averaged=order.averaged,
             plain=order.plain,
+            orthogonal=order.orthogonal,
             share=order.share,
         )
         self._merging_until.sort()

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from anabranch._util.shuffle import Indices
+from anabranch.engines.pretraining import PretrainingCheck
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobRecipe, JobStatus
 from anabranch.simulate.world import SimulatedWorker, World
@@ -31,6 +32,7 @@ class Sharing:
     chooser: StepChooser
     train: Train
     seconds: Callable[[int], float]  # of a step with so many items
+    pretraining: PretrainingCheck | None = None
     asking: bool = False
     idle: bool = False
     trained: list[int] = field(default_factory=list)  # positions
@@ -111,6 +113,8 @@ class JobWorld(World):
         vitals = super()._vitals(worker)
         if (own := self.sharing.get(worker.name)) is not None:
             vitals.idle, vitals.capacity = own.idle, own.chooser.sizes.capacity
+            if own.pretraining is not None:
+                vitals.capacity = vitals.capacity.model_copy(update={"pretraining": own.pretraining.finding})
         return vitals
 
     def _send(self, worker: SimulatedWorker, item: Any) -> None:

@@ -23,6 +23,7 @@ from anabranch.engines.optimizer.fixed_scaling import can_boost
 from anabranch.engines.optimizer.response import response_of, summarize
 from anabranch.engines.optimizer.scaling import Scaling, noise_of, shortened_warmup
 from anabranch.engines.optimizer.step import BatchPart, OptimizerStep
+from anabranch.engines.pretraining import PretrainingCheck
 from anabranch.engines.splitting import choose_splitting
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
@@ -59,6 +60,7 @@ class Script:
         response = response_of(self._optimizer)
         self._scaling = Scaling(response, workload.batch)
         self._tokens = TokenWeights()
+        self.pretraining = PretrainingCheck(self.model, [self._optimizer])
         self._step, spec = OptimizerStep([self._optimizer]), trial.spec
         self._step.install(stack, scales_clipping=spec.job.scale_clipping, noises=[self._scaling.noise])
         micro_batch = workload.batch // workload.accumulation
@@ -84,6 +86,7 @@ class Script:
             return 0, 0.0
         self._steps += 1
         if self.chooser is not None:
+            self.pretraining.observe(self._workload.tokens(chosen), sum(map(bool, self.chooser.status.gains)))
             size, warmup = positions.size, min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0
             if self.recipe.plain:
                 warmup = shortened_warmup(warmup, self.joined_at)
@@ -153,6 +156,7 @@ def _share(scripts: list[Script], trial: Trial) -> Trained:
         script.joined_at = int(world.status.done / batch) if world.status else 0
         sizes = choose_splitting(script.source, batch, model, spec.job.micro_batch, True, whole_steps=False).sizes()
         worker = world.join(f"w{index}", script, script.recipe, sizes, lambda items: STEP_S * items / batch / speed)
+        world.sharing[worker.name].pretraining = script.pretraining
         worker.up_s = worker.down_s = worker.learner.upload_s = transfer_s
         if leaves < math.inf:
             world.engine.at(leaves * alone_s, partial(setattr, worker, "over", True))

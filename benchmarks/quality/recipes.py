@@ -31,6 +31,12 @@ class WholeGPT(ByteGPT):
         return model
 
 
+class RepeatingGPT(WholeGPT):
+    """It makes 25 epochs, and so overfits."""
+
+    train_size = 128
+
+
 class WholeFineTuning(FullFineTuning):
     """The embeddings keep only the tokens that occur, which makes a trial five times cheaper."""
 
@@ -178,6 +184,7 @@ RECIPES: dict[str, Callable[[Folders], Workload]] = {
     "job-short-classifier": ShortClassifier,
     "job-cnn": WholeCNN,
     "job-gpt": partial(WholeGPT, learning_rate=2.5e-3),
+    "job-repeating-gpt": partial(RepeatingGPT, learning_rate=2.5e-3),
     "job-short": ShortFineTuning,
     "job-batchnorm": BatchNormCNN,
     "job-diffusion": Diffusion,

@@ -82,6 +82,10 @@ class Workload(ABC):
     def predict(self, model: nn.Module, examples: Sequence[Any]) -> tuple[torch.Tensor, torch.Tensor]:
         """Return logits [predictions, classes] and targets [predictions]."""
 
+    def tokens(self, examples: Sequence[Any]) -> torch.Tensor | None:
+        """Return what a language model from scratch gets for these examples."""
+        return None
+
     def loss(self, model: nn.Module, examples: Sequence[Any]) -> tuple[torch.Tensor, int]:
         """Return the mean loss, and the number of predictions."""
         logits, targets = self.predict(model, examples)
@@ -142,8 +146,11 @@ class ByteGPT(Workload):
     def heldout(self) -> list[torch.Tensor]:
         return list(torch.tensor(self._task._corpus().heldout_windows(self.windows, self.context)).long())
 
+    def tokens(self, examples: Sequence[Any]) -> torch.Tensor:
+        return torch.stack(list(examples))
+
     def predict(self, model: nn.Module, examples: Sequence[Any]) -> tuple[torch.Tensor, torch.Tensor]:
-        windows = torch.stack(list(examples))
+        windows = self.tokens(examples)
         output = model(windows[:, :-1])
         return getattr(output, "logits", output).flatten(0, 1), windows[:, 1:].flatten()
 

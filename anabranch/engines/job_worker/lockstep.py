@@ -245,7 +245,7 @@ class LockstepWorker(JobWorker):
             self.tracked.begin_step()
         self.optimizer_step.begin()
         if batches := [piece.batch for piece in self.pieces if piece.is_own]:
-            self._memory_guard.begin_step(batches)
+            self._watch_step(batches)
         return True
 
     def _next_task(self) -> bool:

@@ -355,8 +355,13 @@ class JobWorker:
         self.optimizer_step.begin(BatchPart(turn.size, self._admission.recipe.batch, rate, turn.factors))
         batches = self._peeked or self._loader.load(self.step)
         self._peeked = []
-        self._memory_guard.begin_step(batches)
+        self._watch_step(batches)
         return batches
+
+    def _watch_step(self, batches: list[Any]) -> None:
+        self._memory_guard.begin_step(batches)
+        if self._rank_zero.client is not None:
+            self._rank_zero.client.observe_batches(batches)
 
     def _warmup_factor(self) -> float:
         if not self._admission.recipe.plain:

@@ -87,6 +87,7 @@ class LoopMember:
         )
         admitted.controls.weight_checks.accept_small_writes()
         self._data_check = DataCheck(admitted, source)
+        parts.repeater.on_training = admitted.recipe_check.observe
         self._attach_to_pauses(loop)
         self.ending = ending.JobEnding(
             admitted, self._catch_up, self._pauses, self._course, self._follow_host_at_end, self._parts.stack
@@ -265,8 +266,9 @@ class LoopMember:
     def _report(self) -> None:
         can_repeat = self._evidence.obstacle is None
         can_slice = self._parts.slices.is_allowed
+        pretraining = self._admitted.recipe_check.pretraining.finding
         self._pacing.report(
-            self._batches.position, self._length, self._doubt, can_slice=can_slice, can_repeat=can_repeat
+            self._batches.position, self._length, self._doubt, pretraining, can_slice=can_slice, can_repeat=can_repeat
         )
         self._host_move.weights.update(self._batches.position)
 

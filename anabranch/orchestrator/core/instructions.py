@@ -111,6 +111,7 @@ class Merge(Instruction):
     averaged: bool = False  # as in `JobRecipe`
     share: float = 1.0  # of an unchanged loop's batch that the senders train, by which the outer step is scaled
     plain: bool = False  # as in `JobRecipe`
+    orthogonal: bool = False  # A plain job takes that outer step after all (`job/pretraining.py`).
 
 
 @dataclass(frozen=True)

@@ -102,6 +102,7 @@ class JobState:
     lockstep: Lockstep | None = None  # None: its workers make local steps
     summed_items: dict[str, int] = field(default_factory=dict)  # by worker, from lockstep before those local steps
     summed_tokens: dict[str, float] = field(default_factory=dict)  # by worker, from lockstep, which no ledger has
+    had_orthogonal_steps: bool = False  # `job/pretraining.py`
 
 
 @dataclass

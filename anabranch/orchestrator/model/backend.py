@@ -185,6 +185,7 @@ class LocalBackend(MergeBackend):
             map_blocks=self._block_threads.map if gains_from_threads(fragment) else map,
             averaged=order.averaged,
             plain=order.plain,
+            orthogonal=order.orthogonal,
             share=order.share,
         )
         result = await asyncio.get_running_loop().run_in_executor(self._merge_threads, advance)

@@ -12,7 +12,7 @@ from collections.abc import Collection
 
 from anabranch.orchestrator.core.job.plan import USUAL_INNER_STEPS
 
-TYPICAL_DRIFT = 0.2  # It decides how short an H is worth its cost. Models from scratch drift more.
+TYPICAL_DRIFT = 0.6  # It decides how short an H is worth its cost.
 MERGES_PER_WORKER = 31.4  # With so many for each further worker, a drift of 1.4 still leaves a share of 0.8.
 LEAST_MERGES = 50  # With 33, two workers at their full stride have harmed a transformer.
 FRAGILE_MAX_H = 12  # Late versions have harmed SGD without BatchNorm from 16 on, and in long jobs too.

@@ -103,7 +103,7 @@ class Archive(Segments):
                 for message in [offer.message]
             ]
             frame = [MERGED, order.fragment, order.round, order.base, spec.workers.codec, parts, _claims(new)]
-            options = {"last": order.last, "averaged": order.averaged, "share": order.share, "plain": order.plain}
+            options = {name: getattr(order, name) for name in ("last", "averaged", "share", "plain", "orthogonal")}
             self.add(msgpack.packb([*frame, options]))
             self.flush()
             self._reached[order.fragment] = _claims(new)

@@ -111,7 +111,8 @@ def decision_record(instruction: Instruction) -> DecisionRecord:
             content = [offer.sender, offer.entry]
         case Merge(parts=parts):
             content = [instruction.round, [[offer.sender, offer.entry, weight] for offer, weight in parts]]
-            content += [instruction.last, instruction.averaged, instruction.share, instruction.plain]
+            content += [instruction.last, instruction.averaged, instruction.share]
+            content += [instruction.plain, instruction.orthogonal]
         case FetchInit():
             content = [instruction.incarnation, instruction.entry]
         case SumGradients(parts=parts_of_sum):

@@ -26,7 +26,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 20
+SCHEMA = 21
 FIRST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -221,6 +221,10 @@ class ScriptPace(_StrictMessageBase):
         return max(1, self.accumulation) if self.counts_steps else 1
 
 
+#: Whether the tokens of a language model that began with random weights come again. It is "" for any other job.
+Pretraining = Literal["", "fresh", "repeated"]
+
+
 class Capacity(_StrictMessageBase):
     """A worker's report of the batch sizes that it can train, in items, and of its measured speed."""
 
@@ -238,6 +242,7 @@ class Capacity(_StrictMessageBase):
     expected_workers: Count = 0  # those that its launcher has started
     times: LoopTimes | None = None  # under a trainer or `share`
     against_local_steps: Text = ""  # why its script needs its own steps. It completes "the script …".
+    pretraining: Pretraining = ""
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]

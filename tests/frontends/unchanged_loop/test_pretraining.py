@@ -9,6 +9,7 @@ from anabranch.errors import DatasetMismatch
 from anabranch.frontends.unchanged_loop.membership.data_check import DataCheck
 from anabranch.identity.disclosure.schema import check_fact
 from anabranch.workers.sampling.examples import BatchSample
+from tests.frontends.unchanged_loop.conftest import with_local_steps
 from tests.support.training.unchanged_loops import Rows
 
 pytestmark = pytest.mark.timeout(300)
@@ -30,6 +31,15 @@ def test_a_loop_that_fetches_early_and_keeps_its_loss_in_an_attribute_is_divided
     expected = pytest.approx(final_weights(machines, "alone"), rel=1e-4)
     assert final_weights(machines, "a") == final_weights(machines, "b") == expected
     assert machines.share_of_examples() < 1.3
+
+
+@with_local_steps
+@pytest.mark.parametrize("script", ["token_loop", "token_trainer"])
+def test_a_language_model_from_scratch_gets_the_orthogonal_outer_step(machines, script):
+    for name in "ab":
+        machines.run(name, ["-m", f"tests.support.training.{script}"], "", {"NOTES": str(machines.folder)})
+    machines.all_succeed()
+    assert "the merges take the orthogonal outer step" in machines.host.log.read_text()
 
 
 def test_a_script_that_resumes_from_a_checkpoint_of_the_running_job_returns_to_it(machines):

@@ -17,7 +17,7 @@ from anabranch.frontends.unchanged_loop.slicing.slices import SliceLimits
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
 from anabranch.frontends.unchanged_loop.tracking.batches import BatchTracker
-from anabranch.queue.protocol.messages import Capacity, ScriptPace
+from anabranch.queue.protocol.messages import Capacity, Pretraining, ScriptPace
 
 MIN_LEAD_STEPS = 4  # A worker may lead the others by so many of its own steps.
 REPORT_DELAY_S = 0.5  # It may also lead by the batches of this time, in which it hears of the others.
@@ -94,8 +94,17 @@ class Pacing:
             self._trained_at = now
             self._retry_s *= 2
 
-    def report(self, position: int, length: LengthEstimate, doubt: str, *, can_slice: bool, can_repeat: bool) -> None:
-        """Tell the host this worker's position and speed, how it can share batches, and its recipe's `doubt`."""
+    def report(
+        self,
+        position: int,
+        length: LengthEstimate,
+        doubt: str,
+        pretraining: Pretraining,
+        *,
+        can_slice: bool,
+        can_repeat: bool,
+    ) -> None:
+        """Tell the host this worker's position and speed, how it can share batches, and what its recipe needs."""
         limits = self._limits
         speed = self.speed
         part = self._size if self._link.is_lockstep else self._link.status.part or limits.least
@@ -120,6 +129,7 @@ class Pacing:
             pace=pace,
             expected_workers=self._catch_up.expected_workers,
             against_local_steps=doubt,
+            pretraining=pretraining,
         )
         capacity = self._steps.strides.with_safeguards(capacity)
         self._link.report(self._steps.strides.exchange(self._link.job, capacity))

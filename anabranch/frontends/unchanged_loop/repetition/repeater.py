@@ -61,6 +61,7 @@ class Repeater:
         repeated_calls: The calls that the record has answered in the current batch.
         has_answered_last: Whether it has answered any in the last batch that had calls.
         first_inputs: Describes the arguments of the first training call that it has seen.
+        on_training: Gets the arguments of each training call that really runs.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class Repeater:
         self.repeated_calls = 0
         self.has_answered_last = False
         self.first_inputs: BatchSample | None = None
+        self.on_training: Callable[[Any], None] = lambda _: None
         self._on_inference = on_inference
         self._draws = draws
         self._examination = examination
@@ -229,6 +231,8 @@ class Repeater:
             return running, None
         self.has_answered_last = self.repeated_calls > 0
         if self._calls.mode is CallMode.OFF:
+            if is_trained:
+                self.on_training(arguments)
             return running, None
         with self._evidence.guarding(f"repeating `{type(module).__name__}`"):
             inputs = inputs_of(token, module.training, arguments)
@@ -241,6 +245,7 @@ class Repeater:
                 self.has_answered_last = True
                 return None, result.output
             if is_trained:
+                self.on_training(arguments)
                 self._counters.before_call(module, partial(self._modules.call_unseen, run))
             running = running._replace(real=self._calls.begin_real(call))
         return running, None

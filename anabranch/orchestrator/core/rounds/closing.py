@@ -8,7 +8,7 @@ from typing import Literal
 
 from anabranch.orchestrator.core.events import MergeFinished
 from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, Send, SetTimer
-from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.job import pretraining, progress
 from anabranch.orchestrator.core.members import agreement
 from anabranch.orchestrator.core.rounds import (
     credit,
@@ -126,6 +126,9 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
     round_.reason = f"{how} after {waited:.2f} s: {len(offers)} of {len(offers) + len(missing)}"
     if missing:
         round_.reason += ", without " + ", ".join(m.name for m in missing[:8])
+    is_orthogonal = pretraining.needs_orthogonal_steps(state)
+    if is_orthogonal:
+        yield from pretraining.announce(state)
     yield Merge(
         round_.reason,
         round_.number,
@@ -136,6 +139,7 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
         averaged=credit.averages(state),
         share=job_share.of_round(state, fragment, round_.parts),
         plain=credit.is_plain(state),
+        orthogonal=is_orthogonal,
     )
 
 

@@ -55,6 +55,7 @@ class RemoteBackend(MergeBackend):
             order.averaged,
             order.share,
             order.plain,
+            order.orthogonal,
         )
         try:
             result = await self._roster.ask(order.fragment, request)

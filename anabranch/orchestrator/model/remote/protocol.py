@@ -53,6 +53,7 @@ class MergeRequest(NamedTuple):
     averaged: bool = False
     share: float = 1.0
     plain: bool = False
+    orthogonal: bool = False
 
 
 class InstallRequest(NamedTuple):
