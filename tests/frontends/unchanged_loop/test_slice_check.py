@@ -100,6 +100,13 @@ def test_one_workers_doubt_keeps_the_batches_of_all_whole(batch, declared, name,
         assert check.allows_slices == allows_slices
 
 
+def test_a_gradient_scaler_does_not_count_as_a_changing_divisor(batch):
+    check = SliceCheck(LocalFacts(), batch.model, "mean", is_known_tool=False)
+    for scale in (1024.0, 512.0):
+        train(check, batch.each.sum() / EXAMPLES * torch.tensor(scale))
+    assert check.allows_slices
+
+
 @pytest.mark.parametrize(
     ("first", "second", "allows_slices"),
     [("CONFIRMED", "UNSURE", True), ("CONFIRMED", "NEITHER", False), (None, "UNSURE", False)],
@@ -122,6 +129,10 @@ MEANS_OF_TOKENS = {
     "ignored labels": lambda b, kept: functional.cross_entropy(b.outputs, b.classes.where(kept, -100)),
     "count in a tensor": lambda b, kept: (b.each * kept).sum() / kept.sum() / 4,
     "count in a number": lambda b, kept: (b.each * kept).sum() / kept.sum().item(),
+    "reciprocal": lambda b, kept: (1 / kept.sum()) * (b.each * kept).sum(),
+    "reciprocal in a number": lambda b, kept: (b.each * kept).sum() * (1 / kept.sum().item()),
+    "divided first": lambda b, kept: (b.each * kept / kept.sum()).sum(),
+    "weights": lambda b, kept: (b.each[:, None] * (kept / kept.sum())[:, None]).sum(1).sum(),
     "selected losses": lambda b, kept: b.each[kept].mean(),
     "selected outputs": lambda b, kept: functional.mse_loss(b.outputs[kept], b.outputs[kept] * 2),
 }

@@ -37,6 +37,10 @@ def reason_after(edit, *, count=4, size=2):
     return steps.whole_step_reason
 
 
+def clamp(weight):
+    weight.grad.clamp_(max=3)
+
+
 EDITS = {
     "logs the norm": (lambda weight, _: weight.grad.norm().item(), False),
     "divides by a constant": (lambda weight, _: weight.grad.div_(4), False),
@@ -46,6 +50,8 @@ EDITS = {
     "replaces it": (lambda weight, _: setattr(weight, "grad", weight.grad.sign()), True),
     "logs in a hook": (lambda weight, _: weight.register_hook([].append), False),
     "normalizes in a hook": (lambda weight, _: weight.register_hook(torch.sign), True),
+    "logs after the accumulation": (lambda weight, _: weight.register_post_accumulate_grad_hook([].append), False),
+    "clips after the accumulation": (lambda weight, _: weight.register_post_accumulate_grad_hook(clamp), True),
 }
 
 

@@ -19,6 +19,7 @@ from anabranch.frontends.unchanged_loop.tracking.graphs import nodes_behind
 _MEAN = 1  # as in `torch.nn._reduction`
 _SUM = 2
 _ARITHMETIC = ("Add", "Sub", "Rsub", "Mul", "Neg", "ToCopy", "Clone", "View", "Squeeze", "Unsqueeze", "Alias")
+_SCALING = ("Mul", "Div")
 _COLLECTING = ("Stack", "Cat")
 
 
@@ -36,16 +37,17 @@ class LossTerm(Enum):
 def terms_of(loss: torch.Tensor, examples: int) -> set[LossTerm]:
     """Return the kinds of term in the loss of so many examples."""
     terms: set[LossTerm] = set()
-    for node, divisions in _term_nodes(loss):
-        terms.update(_term_at(node, examples, is_divided=bool(divisions)))
+    for node, scalings in _term_nodes(loss):
+        terms.update(_term_at(node, examples, is_divided=bool(_divisions(scalings))))
     return terms
 
 
 def divisors_of(loss: torch.Tensor) -> list[float]:
     """Return what each mean or sum in the loss is divided by, such as its tokens. This may wait for the device."""
     divisors = []
-    for node, divisions in _term_nodes(loss):
+    for node, scalings in _term_nodes(loss):
         if _reduction(node) == _SUM:
+            divisions = _divisions(scalings)
             divisors.append(math.prod(float(torch.as_tensor(one._saved_other).sum()) for one in divisions))
         elif _reduction(node) == _MEAN and _operation(node).startswith("NllLoss"):
             divisors.append(float(node._saved_total_weight))
@@ -56,22 +58,59 @@ def divisors_of(loss: torch.Tensor) -> list[float]:
     return divisors
 
 
+def factors_of(loss: torch.Tensor) -> list[float]:
+    """Return the constants that multiply each sum in the loss, or its terms. This may wait for the device.
+
+    A script may divide its tokens' losses by their number before it sums them, or multiply by the reciprocal.
+    Powers of two are left out, since a gradient scaler changes its factor by those.
+    """
+    factors = []
+    for node, scalings in _term_nodes(loss):
+        if _reduction(node) == _SUM:
+            constants = map(_constant_of, [*scalings, *_scalings_before(node)])
+            factors += [math.frexp(one.abs().max())[0] for one in constants if one is not None and one.numel()]
+    return factors
+
+
+def _scalings_before(node: Any) -> Iterator[Any]:
+    """Yield the multiplications and divisions between a sum and the losses that it adds up."""
+    while len(earlier := [one for one, _ in node.next_functions if one is not None]) == 1:
+        [node] = earlier
+        if _operation(node) in _SCALING:
+            yield node
+        elif _operation(node) not in _ARITHMETIC and _reduction(node) != _SUM:
+            return
+
+
+def _constant_of(node: Any) -> torch.Tensor | None:
+    """Return the operand of a multiplication or a division that has no gradient, if there is one."""
+    first, second = (*(one for one, _ in node.next_functions), None)[:2]
+    if second is None:
+        return torch.as_tensor(node._saved_other).float()
+    return node._saved_self.float() if first is None else None
+
+
+def _divisions(scalings: tuple[Any, ...]) -> list[Any]:
+    return [node for node in scalings if _operation(node) == "Div"]
+
+
 def _term_nodes(loss: torch.Tensor) -> Iterator[tuple[Any, tuple[Any, ...]]]:
-    """Yield the node of each term, and the divisions between it and the loss."""
+    """Yield the node of each term, and the multiplications and divisions between it and the loss."""
     waiting: list[tuple[Any, tuple[Any, ...]]] = [(loss.grad_fn, ())]
     seen = set()
     while waiting:
-        node, divisions = waiting.pop()
-        if node is None or (node, bool(divisions)) in seen:
+        node, scalings = waiting.pop()
+        key = node, bool(_divisions(scalings))
+        if node is None or key in seen:
             continue
-        seen.add((node, bool(divisions)))
+        seen.add(key)
         operation = _operation(node)
-        if operation == "Div" and not _has_variable_divisor(node):
-            waiting += [(earlier, (*divisions, node)) for earlier in _inputs(node)]
+        if operation == "Mul" or (operation == "Div" and not _has_variable_divisor(node)):
+            waiting += [(earlier, (*scalings, node)) for earlier in _inputs(node)]
         elif operation in _ARITHMETIC or _reduces_scalars(node):
-            waiting += [(earlier, divisions) for earlier in _inputs(node)]
+            waiting += [(earlier, scalings) for earlier in _inputs(node)]
         else:
-            yield node, divisions
+            yield node, scalings
 
 
 def _reduction(node: Any) -> int | None:

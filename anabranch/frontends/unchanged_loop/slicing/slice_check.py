@@ -10,7 +10,7 @@ from torch.nn.modules.loss import CrossEntropyLoss, NLLLoss
 from anabranch.engines.facts import JobFacts
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.slicing.declaration import DeclarationVerdict, LossCheck
-from anabranch.frontends.unchanged_loop.slicing.loss_terms import LossTerm, divisors_of, terms_of
+from anabranch.frontends.unchanged_loop.slicing.loss_terms import LossTerm, divisors_of, factors_of, terms_of
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.workers.common.notes import show
 
@@ -101,6 +101,8 @@ class SliceCheck:
         if is_due and not self._is_known_tool:
             self._read_terms(set().union(*(terms_of(root, batch.size) for root in backward.roots)))
             divisors = [divisor for root in backward.roots for divisor in divisors_of(root)]
+            if self._loss == "mean":
+                divisors += [factor for root in backward.roots for factor in factors_of(root)]
             if divisors != self._divisors.setdefault((batch.size, self._passes, len(divisors)), divisors):
                 self.refuse(SliceObstacle.UNEQUAL_TOKENS)
         if is_first and self._compares:

@@ -63,10 +63,23 @@ class GradientEdits:
         self._sampled = [parameter for parameter in parameters_of(self._optimizer) if parameter.requires_grad]
         if self._steps > FIRST_STEPS and len(self._sampled) > SAMPLED_TENSORS:
             self._sampled = self._random.sample(self._sampled, SAMPLED_TENSORS)
-        for hooks in filter(None, (parameter._backward_hooks for parameter in self._sampled)):
-            for number, hook in hooks.items():
-                hooks[number] = partial(self._run_hook, number, hook)
-                self._watched_hooks.callback(_restore_hook, hooks, number, hook)
+        for parameter in self._sampled:
+            self._watch(parameter._backward_hooks or {}, self._run_hook)
+            self._watch(parameter._post_accumulate_grad_hooks or {}, self._run_hook_on_sum)
+
+    def _watch(self, hooks: dict[int, Any], run: Callable[..., Any]) -> None:
+        for number, hook in hooks.items():
+            hooks[number] = partial(run, number, hook)
+            self._watched_hooks.callback(_restore_hook, hooks, number, hook)
+
+    def _run_hook_on_sum(self, number: int, hook: Callable[[torch.Tensor], None], parameter: torch.Tensor) -> None:
+        """Such a hook gets the gradient of the step's batches so far, so any factor but 1 is the script's own."""
+        gradient = local_gradient(parameter)
+        before = None if gradient is None else gradient.norm()
+        hook(parameter)
+        gradient = local_gradient(parameter)
+        if before is not None and gradient is not None:
+            self._unread.append(([(number, 1)], torch.stack([before, gradient.norm()])[:, None]))
 
     def _run_hook(self, number: int, hook: Callable[[Any], Any], gradient: Any) -> Any:
         if type(gradient) is not torch.Tensor or gradient.is_sparse:
