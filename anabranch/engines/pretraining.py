@@ -38,8 +38,7 @@ class PretrainingCheck:
     def __init__(self, model: torch.nn.Module, optimizers: Sequence[Any]) -> None:
         self.finding: Pretraining = ""
         has_table = any(isinstance(module, torch.nn.Embedding) for module in model.modules())
-        has_adam = all(steps_like_adam(inner(optimizer)) for optimizer in optimizers)
-        self._is_watching = has_table and has_adam and is_untrained(model)
+        self._is_watching = has_table and is_untrained(model) and all(map(steps_like_adam, map(inner, optimizers)))
         self._batches = 0
         self._passages = torch.zeros(0, dtype=torch.int64)  # sorted
         self._recurrences = torch.zeros(0)
@@ -65,8 +64,13 @@ class PretrainingCheck:
         places = torch.searchsorted(self._passages, hashes).clamp_(max=len(self._passages) - 1)
         self._recurrences.index_add_(0, places, (self._passages[places] == hashes).float(), alpha=workers)
         if self._batches % READING_INTERVAL == 0 and self._recurrences.cpu().median() >= MAX_RECURRENCES:
+            self.note_repetition()
+
+    def note_repetition(self) -> None:
+        """Call this if the script is known to repeat its data."""
+        if self._is_watching:
             self.finding = "repeated"
-            self._is_watching = False
+        self._is_watching = False
 
 
 def _tokens_in(batch: Any) -> torch.Tensor | None:

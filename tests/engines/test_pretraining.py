@@ -74,6 +74,14 @@ def test_random_windows_count_as_repeated_after_a_few_epochs(workers):
     assert 3 < batches / batches_per_epoch < 12
 
 
+@pytest.mark.parametrize(("optimizer", "finding"), [(torch.optim.AdamW, "repeated"), (torch.optim.SGD, "")])
+def test_a_known_repetition_is_final(optimizer, finding):
+    check = check_of(language_model(), optimizer)
+    check.note_repetition()
+    check.observe(torch.arange(512).view(8, 64), 2)
+    assert check.finding == finding
+
+
 def test_padding_and_a_template_do_not_make_fresh_texts_count_as_repeated():
     check = check_of(language_model())
     template = torch.arange(48).expand(BATCH, -1)

@@ -266,9 +266,17 @@ class LoopMember:
     def _report(self) -> None:
         can_repeat = self._evidence.obstacle is None
         can_slice = self._parts.slices.is_allowed
-        pretraining = self._admitted.recipe_check.pretraining.finding
+        pretraining = self._admitted.recipe_check.pretraining
+        source = self._batches.source
+        if source is not None and 0 < source.expected_batches < self._batches.position:  # Many epochs may follow.
+            pretraining.note_repetition()
         self._pacing.report(
-            self._batches.position, self._length, self._doubt, pretraining, can_slice=can_slice, can_repeat=can_repeat
+            self._batches.position,
+            self._length,
+            self._doubt,
+            pretraining.finding,
+            can_slice=can_slice,
+            can_repeat=can_repeat,
         )
         self._host_move.weights.update(self._batches.position)
 

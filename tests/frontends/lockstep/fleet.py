@@ -45,7 +45,7 @@ class Fleet:
     """A host and its workers, which end when `stack` closes. All run the script with the same `options`."""
 
     def __init__(self, folder, stack, script="script", settings=(), declared_loss="", checks_pace=False, **options):
-        """`declared_loss` is the launches' `--loss`. A host that `checks_pace` acts on the real times of the steps."""
+        """`declared_loss` is the launches' `--loss`. A host that `checks_pace` acts on the steps' real times."""
         self.folder = folder
         self._stack = stack
         self._script = script

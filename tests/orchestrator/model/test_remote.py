@@ -291,7 +291,7 @@ async def test_a_merger_is_told_to_drop_only_contributions_that_it_still_buffers
 def test_messages_keep_their_wire_format():
     message, claims = an_offer().message, {"theta": CLAIMS[0]["theta"].model_dump()}
     part, plain = ("a", b"1-0", message), ["a", b"1-0", message.model_dump()]
-    merge = [7, 1, 3, [[*plain, 2.0]], claims, True, False, 0.5, True]
+    merge = [7, 1, 3, [[*plain, 2.0]], claims, True, False, 0.5, True, False]
     for request, *wire in [
         (protocol.FetchRequest(*part), "fetch", plain),
         (protocol.DropRequest("a", b"1-0"), "drop", ["a", b"1-0"]),

@@ -163,7 +163,8 @@ class Worker(Inert):
         limits = limits_for(batch, trained.model, "auto", has_known_loss=False)
         responses = [_response_of(optimizer) for optimizer in trained.optimizers]
         self.data_seed = self.incarnation
-        return admission.Admitted(self, controls, self, self, limits, responses, True, 0, None, 0, Inert(doubt=str))
+        check = Inert(doubt=str, pretraining=Inert(finding=""))
+        return admission.Admitted(self, controls, self, self, limits, responses, True, 0, None, 0, check)
 
     @property
     def position(self):

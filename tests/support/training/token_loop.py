@@ -4,7 +4,6 @@ A machine dawdles until both "a" and "b" have trained, in the folder `NOTES`.
 """
 
 import os
-import sys
 import time
 from pathlib import Path
 
