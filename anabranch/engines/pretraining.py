@@ -56,7 +56,7 @@ class PretrainingCheck:
             self._count(hashes.to(self._passages.device), max(1, workers))
 
     def _keep(self, hashes: torch.Tensor) -> None:
-        self._passages = torch.cat([self._passages.to(hashes.device), hashes]).unique()
+        self._passages = torch.unique(torch.cat([self._passages.to(hashes.device), hashes]))
         self._recurrences = torch.zeros(len(self._passages), device=hashes.device)
         self.finding = "fresh"
 

@@ -73,10 +73,10 @@ class RequestHandler:
         return None
 
     async def _merge(self, request: protocol.MergeRequest) -> protocol.MergeResult:
-        number, fragment, base, parts, before, *options = request
+        number, fragment, base, parts, before, last, averaged, share, plain, orthogonal = request
         self._rebase(fragment, self._cached(before) or Version.stored(before, self.model.versions[fragment].exact))
         offers = tuple((Offer(sender, entry, message), weight) for sender, entry, message, weight in parts)
-        order = Merge("", number, fragment, base, offers, *options)
+        order = Merge("", number, fragment, base, offers, last, averaged, share, plain, orthogonal)
         try:
             new = await self.backend.merge(self.model, order)
         except PartsUnread as error:
