@@ -19,7 +19,11 @@ PACED = {"example_s": 0.004}
 def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step, distance):
     exact = ["--set", "job.exact_epochs=true"]  # Otherwise the plan may train further examples to save time.
     fleet = fleet_of(script, exact, model="regression", batch=8, accumulation=1, examples=200)
-    fleet.start_together(a={"cues": {step: "mark, join changed"}, **PACED}, b=PACED)
+    fleet.start("a", cues={"1": "join both"} | {step: "mark, join changed"}, **PACED)
+    fleet.await_log("a declared the job")  # Otherwise b might make the first steps, in which a would miss its cue.
+    fleet.start("b", **PACED)
+    fleet.until(lambda: "training a job" in fleet.output_of("b"), "b knows the method")
+    fleet.mark("both")
     fleet.await_mark("a")
     assert CliRunner().invoke(app, ["set", fleet.host.url, "job.method=local"]).exit_code == 0
     fleet.mark("changed")
