@@ -69,7 +69,7 @@ def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("cost_s", "steps"), [(0.03, 2), (0.22, 8)])
+@pytest.mark.parametrize(("cost_s", "steps"), [(0.08, 2), (0.6, 8)])
 def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, cost_s, steps):
     fleet = started()
     honest = fleet.world._vitals
