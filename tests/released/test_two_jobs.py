@@ -42,10 +42,12 @@ def unpack(archive, folder):
         file.unlink()
 
 
-def launch(host, script, rate):
-    words = [sys.executable, "-m", "anabranch", "launch", host.url, sys.executable, HERE / "programs" / script]
-    done = subprocess.run([*words, rate], capture_output=True, text=True, timeout=180)
+def launch(host, script, rate, *options):
+    words = [sys.executable, "-m", "anabranch", "launch", *options, host.url]
+    command = [sys.executable, HERE / "programs" / script, rate]
+    done = subprocess.run([*words, *command], capture_output=True, text=True, timeout=180)
     assert done.returncode == 0, done.stderr
+    assert ", although " not in done.stderr, "the script differs from its job"
     return json.loads(done.stdout.splitlines()[-1])
 
 
@@ -74,7 +76,9 @@ def test_the_host_resumes_the_second_job_and_keeps_the_first(tmp_path, archive):
 def test_each_script_gets_its_job(tmp_path, archive, script, loss):
     unpack(archive, tmp_path)
     with up(tmp_path / "run", "--stay") as host:
-        continued, served = launch(host, script, "0.02"), launch(host, script, "0.01")
+        continued = launch(host, script, "0.02")
+        # Unless it is named, a finished job is trained again if any installed library differs from the archive's.
+        served = launch(host, script, "0.01", "--job=1")
         assert host.end() == 0
     assert (len(continued["examples"]), continued["last_step"], served["loss"]) == (1600, 200, loss)
     assert [job["state"] for job in jobs_in(tmp_path / "run")] == ["finished"] * 2
