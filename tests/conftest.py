@@ -39,6 +39,7 @@ ServerFactory = Callable[..., EmbeddedServer]
 _SEED = pytest.StashKey[int]()
 _SEED_FROM_MAIN = "anabranch_seed"
 _SLOW_LIMIT_S = 600  # A slow test may need 40 s of a core, and get a tenth of one.
+_HOST_LOG_LINES = 40
 _TIDY_S = 15.0  # an async test ends so much before its limit: by itself, with its servers and processes
 
 # An example may take its time: on a loaded machine 0.2 s say nothing about it.
@@ -75,6 +76,17 @@ def pytest_report_header(config: pytest.Config) -> str:
 def pytest_terminal_summary(terminalreporter: Any, exitstatus: int, config: pytest.Config) -> None:
     if exitstatus != 0:  # the header is not shown with -q
         terminalreporter.write_line(pytest_report_header(config))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Any:
+    """Add the end of the host's log to a failure's report, since a race may not show again."""
+    report = yield
+    folder = getattr(item, "funcargs", {}).get("tmp_path")
+    if report.failed and folder is not None and (folder / "up.log").is_file():
+        lines = (folder / "up.log").read_text(errors="replace").splitlines()
+        report.sections.append(("the host's log", "\n".join(lines[-_HOST_LOG_LINES:])))
+    return report
 
 
 def pytest_collection(session: pytest.Session) -> None:
