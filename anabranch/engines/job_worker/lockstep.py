@@ -273,7 +273,7 @@ class LockstepWorker(JobWorker):
         self.pieces = self._pieces.load(self._position, range(self._replica.grain) if is_idle else part, task.parts)
         if reason := self._reason_to_keep_whole(task):
             self._keep_whole(reason)
-            return False
+            return is_idle and self._load(task)  # The host may have dealt only whole micro-batches to the others.
         self._weigh_by_tokens()
         for piece in self.pieces if is_idle else ():
             piece.weight = 0.0

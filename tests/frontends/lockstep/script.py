@@ -18,6 +18,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from anabranch.engines.lockstep.transfers import StepTransfers
+from anabranch.engines.loss_checks import LossChecks, LossVerdict
 from anabranch.frontends.unchanged_loop.patches.eager import is_in_backward
 from anabranch.queue.protocol import messages
 from tests.support.wait import wait_until_sync
@@ -37,6 +38,7 @@ class Options:
     stops_at: int = 0
     fragment_elements: int = 0  # of a gradient, so that even a small model has several
     reenters_at: int = 0  # From this step on, a backward pass adds twice to the gradients of some layers.
+    fails_check_at: int = 0  # From this step on, a check of the loss is due, and finds that it cannot be divided.
 
 
 @dataclass
@@ -197,6 +199,9 @@ def begin(of_job, of_machine):
     global options, machine
     options = Options(**of_job)
     machine = Machine(**of_machine)
+    if options.fails_check_at:
+        LossChecks.is_due = lambda _, step, *__: step + 1 >= options.fails_check_at
+        LossChecks.check = lambda *_: LossVerdict("the test says so", is_proven=True)
     if options.fragment_elements:
         messages.GRADIENT_FRAGMENT_ELEMENTS = options.fragment_elements
         upload = StepTransfers.upload_gradient
