@@ -379,6 +379,21 @@ class Replica:
         self._transfers.upload_gradient(payload, codec, lambda claim: [*before, fragment(claim=claim)])
         self._download_early()
 
+    def swap_outputs(
+        self, deal: Deal, place: str, payload: bytes, peers: Sequence[str | None], within_s: float
+    ) -> list[bytes]:
+        """Leave the outputs of a divided call for the other replicas, and return those of the named `peers`.
+
+        An answer is empty if it has not come in time, or before the deal was replaced.
+        """
+        deadline = time.monotonic() + within_s
+        self._transfers.leave_outputs(deal.lineage, place, payload)
+        answers = [None if name is None else self._transfers.collect_outputs(name, place) for name in peers]
+        awaited = [answer for answer in answers if answer is not None]
+        while not all(one.done() for one in awaited) and self._is_wanted(deal) and time.monotonic() < deadline:
+            self._transfers.await_news()
+        return [b"" if answer is None or answer.cancel() else answer.result() for answer in answers]
+
     def await_sum(self, task: Deal | StepSum | None, trained: TrainedPart, step: int) -> StepSum | None:
         """Answer each deal of a step with the present gradients, and replace those by its sum. Else return None."""
         while task is not None and not (isinstance(task, StepSum) and self.apply(task, step)):

@@ -9,11 +9,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from statistics import median
 from typing import Any
 
-from anabranch.errors import PayloadError
+from anabranch.errors import PayloadError, ServerError
+from anabranch.queue.client.retries import STALL
 from anabranch.queue.payloads.routing import Payloads
 from anabranch.queue.protocol.messages import Claim, Message
 from anabranch.workers.session.controls import Controls
@@ -25,6 +27,8 @@ TRIAL_BYTES = tuple(1 << bits for bits in range(18, 25))  # A link is tried with
 TRIAL_S = 0.2  # until one takes so long,
 TRIAL_ROUND_TRIPS = 10  # and so many round trips. A shorter one may only show how slowly TCP's window widens.
 STATE_TTL_S = 3600.0  # The host takes it off once it has accepted the snapshot.
+OUTPUTS_TTL_S = 60.0
+OUTPUTS_POLL_S = 0.001
 
 
 class StepTransfers:
@@ -43,6 +47,7 @@ class StepTransfers:
         self._uplink = asyncio.Lock()  # Fragments go in their order, so that the host can sum the first one early.
         self._uploads: list[Future[Any]] = []
         self._downloads: dict[str, Future[memoryview | None]] = {}  # by the payload's id
+        self._outputs: dict[str, int] = {}  # the keys of those that it has left, with the lineage of their step
         self._rates: deque[float] = deque(maxlen=RATE_SAMPLES)
 
     @property
@@ -163,6 +168,33 @@ class StepTransfers:
         if claim.id not in self._downloads:
             self._downloads[claim.id] = self._begin(download())
         return self._downloads[claim.id]
+
+    def leave_outputs(self, lineage: int, place: str, payload: bytes) -> None:
+        """Begin to store a call's outputs, and delete those of earlier steps. Others can do without them."""
+        connection = self._controls.client.connection
+        key = connection.keys.outputs(connection.name, place)
+        outdated = [earlier for earlier, of_step in self._outputs.items() if of_step != lineage]
+        self._outputs = {earlier: lineage for earlier in (*self._outputs, key) if earlier not in outdated}
+
+        async def leave() -> None:
+            with suppress(*STALL, ServerError):
+                await self._route().leave(key, payload, OUTPUTS_TTL_S, outdated)
+
+        if payload or outdated:
+            self._uploads.append(self._begin(leave()))
+
+    def collect_outputs(self, worker: str, place: str) -> Future[bytes]:
+        """Wait for what another worker leaves. The result is empty if the server fails."""
+        key = self._controls.client.connection.keys.outputs(worker, place)
+
+        async def collect() -> bytes:
+            with suppress(*STALL, ServerError):
+                while not (payload := await self._route().peek(key)):  # noqa: ASYNC110 (The server has no such wait.)
+                    await asyncio.sleep(OUTPUTS_POLL_S)
+                return payload
+            return b""
+
+        return self._begin(collect())
 
     def forget(self) -> None:
         """Cancel the transfers of a deal that is over, and free their memory."""

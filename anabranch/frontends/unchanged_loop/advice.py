@@ -52,11 +52,16 @@ class Advice:
         self._behind: tuple[float, int] | None = None  # since when this worker catches up, and its lag then
         self._level_since: float | None = None  # since when it keeps up without a share
 
-    def announce(self, name: str, loss: str, lockstep: JobRecipe | None, grain: int) -> None:
+    def announce(self, name: str, loss: str, lockstep: JobRecipe | None, grain: int, *, divides_calls: bool) -> None:
         """Say that the worker has joined, and whether the workers can split a batch. Parts have the `grain`."""
         limits = self._limits
         workers = limits.batch // limits.least
-        if lockstep is not None and grain == lockstep.step_items:
+        if divides_calls:
+            show(
+                f"joined the run as {name}. All workers make the script's own steps, and up to "
+                f"{limits.batch // grain:,} can divide the calls of its model"
+            )
+        elif lockstep is not None and grain == lockstep.step_items:
             show(f"joined the run as {name}. All workers make the script's own steps, and cannot divide them")
         elif lockstep is not None and lockstep.accumulation == 1:
             show(

@@ -62,12 +62,12 @@ def hand_over() -> None:
         loop.hand_over()
 
 
-def _training_seed(common_seed: int) -> int:
+def _training_seed(common_seed: int, *, is_common: bool) -> int:
     """Return the seed of a loader's processes. The host knows the `common_seed`, but not the script's key."""
     from anabranch.frontends.unchanged_loop.evidence.obstacles import has_started_for_equal_workers
     from anabranch.identity.disclosure.keys import script_key
 
-    if has_started_for_equal_workers():
+    if is_common or has_started_for_equal_workers():
         return int(script_key().digest(common_seed, 15), 16)
     return secrets.randbits(62)
 
@@ -170,7 +170,7 @@ class _UnchangedLoop:
             source.try_dataset()
         if not may_train or source.is_read_by_all:  # A stream's seed may decide its order too.
             return seed
-        return _training_seed(seed)
+        return _training_seed(seed, is_common=worker is not None and worker.parts.has_common_batches)
 
     def choose(self, source: LoaderPass, indices: Any) -> tuple[Any, TrackedBatch]:
         is_list = source.has_indices and hasattr(indices, "__getitem__")

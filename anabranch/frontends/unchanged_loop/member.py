@@ -95,7 +95,9 @@ class LoopMember:
         self._host_move = HostMove(admitted, self._lockstep.leave_host, self._parts.stack)
         self._brief_partner = BriefPartner(admitted.link, admitted.limits) if brief_run.current() else None
         self._advice = Advice(admitted.limits)
-        self._advice.announce(admitted.session.name, loop.loss, admitted.lockstep, admitted.grain)
+        self._advice.announce(
+            admitted.session.name, loop.loss, admitted.lockstep, admitted.grain, divides_calls=admitted.divides_calls
+        )
         warn_of_a_shared_folder(self._parts.stack)
         note_lead(is_lead=False)
         if own_folder():
@@ -202,7 +204,10 @@ class LoopMember:
         if self.must_restart:
             return
         position = self._batches.position
-        self._pacing.end_step(batches, position - self._position, self._lockstep.exchanged_s, has_trained=has_trained)
+        computed = self._lockstep.as_computed(batches)
+        self._pacing.end_step(
+            computed, position - self._position, self._lockstep.exchanged_s, has_trained=has_trained
+        )
         self._length.observe(position, self._parts.optimizers.rates())
         if self._brief_partner is not None:
             self._brief_partner.after_step(
@@ -288,7 +293,8 @@ class LoopMember:
         whole_step_reason = self._parts.optimizers.whole_step_reason
         self._parts.slices.exchange(whole_step_reason)
         can_slice = self._parts.slices.is_allowed and (self._lockstep.is_active or not self._doubt)
-        self._evidence.exchange(self._admitted.facts, can_slice=can_slice)
+        divides_calls = self._lockstep.is_active and self._admitted.divides_calls
+        self._evidence.exchange(self._admitted.facts, can_slice=can_slice, divides_calls=divides_calls)
         divides_steps = self._parts.turns.divides_steps and self._link.status.turns is not None
         self._parts.accounts.exchange(self._admitted.facts, whole_step_reason if divides_steps else "")
         if problem := self._parts.turns.make_up_for_skipped():

@@ -75,9 +75,14 @@ class LoopParts:
             self.evidence.refuse(obstacle)
         self.share_draws(0)
 
+    @property
+    def has_common_batches(self) -> bool:
+        """Whether the script of every worker gets each whole batch, with the same random numbers."""
+        return self._has_whole_steps and self.lockstep.is_active
+
     def share_draws(self, unused_batches: int) -> None:
-        """If all workers compute each step, give them the same random numbers for the script's next batch."""
-        if self._has_whole_steps and self.lockstep.is_active:
+        """With common batches, give all workers the same random numbers for the script's next one."""
+        if self.has_common_batches:
             self.draws.share((self._batches.position, unused_batches))
 
     def _attach_to_steps(self, admitted: Admitted, loop: LoopSetup) -> None:
@@ -97,13 +102,17 @@ class LoopParts:
         self.gradient_hooks = GradientHooks(self.evidence, optimized)
         self.accounts = StepAccounts(optimized, self.evidence)
         self.passes = BackwardPasses(optimizers, self.optimizers, self.examination, loop.loss)
-        self.lockstep = LoopLockstep(admitted, loop.batches, self.optimizers, self.passes, loop.loss, self.stack)
+        self.lockstep = LoopLockstep(
+            admitted, loop.batches, self.optimizers, self.passes, self.draws, loop.loss, self.stack
+        )
 
     def _prepare_turns(self, admitted: Admitted, loop: LoopSetup, on_inference: Callable[[], None]) -> None:
         trained = set(map(id, loop.trained.parts))
         self.repeater = Repeater(
             self.draws, self.examination, trained, self.mode.may_train_now, on_inference, self.stack
         )
+        if self.lockstep.calls is not None:
+            self.repeater.divide = self.lockstep.calls.divide
         statistics = RunningStatistics(loop.trained.model)
         self.stack.callback(statistics.restore)
         self.turns = TurnTaking(

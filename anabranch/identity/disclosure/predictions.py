@@ -1,4 +1,4 @@
-"""Encrypts the predictions that workers exchange, under a key that needs the held-out examples themselves."""
+"""Encrypts the predictions that workers exchange, under a key that needs the examples themselves."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _UNREADABLE = (InvalidTag, pickle.PickleError, zlib.error, AttributeError, Runti
 
 
 class Cipher:
-    """Encrypts the results of an evaluation for the workers that can derive the same secret.
+    """Encrypts a model's predictions for the workers that can derive the same secret.
 
     Attributes:
         name: Workers have the same name exactly if they can read each other's messages.
@@ -31,9 +31,10 @@ class Cipher:
         self.name = key.digest(("name", secret))
         self._cipher = AESGCM(bytes.fromhex(key.digest(("key", secret), 64)))
 
-    def encrypt(self, label: str, value: Any) -> bytes:
+    def encrypt(self, label: str, value: Any, *, compresses: bool = True) -> bytes:
+        """Compression pays for padded labels, but takes 50 ms for each megabyte of floats."""
         nonce = secrets.token_bytes(_NONCE)
-        return nonce + self._cipher.encrypt(nonce, _packed(value), label.encode())
+        return nonce + self._cipher.encrypt(nonce, _packed(value, level=int(compresses)), label.encode())
 
     def decrypt(self, label: str, data: bytes) -> Any:
         """Return None unless this is a message with this label, and has only tensors and plain values."""
@@ -60,10 +61,10 @@ def can_be_sent(value: Any) -> bool:
     return True
 
 
-def _packed(value: Any) -> bytes:
+def _packed(value: Any, level: int = 1) -> bytes:
     file = io.BytesIO()
     torch.save(value, file)
-    return zlib.compress(file.getbuffer(), 1)
+    return zlib.compress(file.getbuffer(), level)
 
 
 def _unpacked(data: bytes) -> Any:

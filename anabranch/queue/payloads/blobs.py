@@ -140,6 +140,17 @@ class RedisBlobs:
             raise
         return make_claim(owner, data, codec, blob_id, most, hashes)
 
+    async def leave(self, key: str, data: bytes, ttl_s: float, outdated: Sequence[str]) -> bool:
+        """Store a small payload under a key that its readers know, and delete the `outdated` keys. Returns True."""
+        deletions = [("UNLINK", earlier) for earlier in outdated]
+        await at_once(self._redis, [("SET", key, data, "PX", int(ttl_s * 1000)), *deletions])
+        return True
+
+    async def peek(self, key: str) -> bytes:
+        """Return what `leave` has stored under this key so far, which may be nothing."""
+        [data] = await at_once(self._redis, [("GET", key)])
+        return bytes(data or b"")
+
     async def _most_bytes(self, size: int) -> int | None:
         if size <= MIN_BULK_BYTES:
             return None

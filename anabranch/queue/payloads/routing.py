@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 from anabranch.errors import BlobMissing, ServerError
@@ -63,6 +63,15 @@ class Payloads:
     async def delete(self, *claims: Claim) -> None:
         await self._elsewhere(lambda blobs: blobs.delete(*claims))
         await self.own.delete(*claims)
+
+    async def leave(self, key: str, data: bytes, ttl_s: float, outdated: Sequence[str]) -> None:
+        """As `RedisBlobs.leave`, on the server where the others will look."""
+        if not await self._elsewhere(lambda blobs: blobs.leave(key, data, ttl_s, outdated)):
+            await self.own.leave(key, data, ttl_s, outdated)
+
+    async def peek(self, key: str) -> bytes:
+        found = await self._elsewhere(lambda blobs: blobs.peek(key))
+        return await self.own.peek(key) if found is None else found
 
     async def _elsewhere[T](self, action: Callable[[RedisBlobs], Awaitable[T]]) -> T | None:
         """Try the second server; None if that does not work."""

@@ -32,6 +32,7 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `blob:<owner>:<id>:<n>` | string | owner | one chunk of a payload |
 | `blob:<worker>:past` | string, TTL | a late worker | msgpack: a `SnapshotRequest` (`queue/past/`) |
 | `blob:<holder>:past:<worker>` | string, TTL | that holder | msgpack: its `SnapshotReply` |
+| `blob:<worker>:outputs:<place>` | string, TTL | that replica | its encrypted rows of a divided call's outputs |
 | `blob:_data:manifest` | string | `anabranch share` | JSON: the shared archives (`shared_data.py`) |
 | `blob:_data:<digest>` | string | `anabranch share` | one chunk of an archive |
 
@@ -128,6 +129,9 @@ class Keys:
 
     def snapshot_reply(self, holder: str, worker: str) -> str:
         return f"{self.prefix}blob:{holder}:past:{worker}"
+
+    def outputs(self, worker: str, place: str) -> str:
+        return f"{self.prefix}blob:{worker}:outputs:{place}"
 
     def contributions(self, worker: str) -> str:
         return f"{self.prefix}contributions:{worker}"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from tests.frontends.lockstep.machine import Machine, record, recorded
 
@@ -24,6 +24,10 @@ class Options:
     batch: int = 4
     accumulation: int = 6
     reduction: str = "mean"
+    is_contrastive: bool = False  # Each example's loss depends on the whole batch.
+    optimizer: str = "AdamW"
+    mixes: bool = False  # The model subtracts the mean of its batch.
+    augments: bool = False  # in the loader, with each process's own random numbers
     normalizes: bool = False  # with BatchNorm
     examples: int = 461  # An epoch has 20 steps. The last has two batches, of which one is short.
     epochs: int = 5
@@ -36,15 +40,21 @@ class Options:
 
 class Model(nn.Sequential):
     def forward(self, inputs, numbers):
-        outputs = super().forward(inputs)
-        if self.training:
+        outputs = super().forward(inputs - inputs.mean(0) if options.mixes else inputs)
+        is_training = self.training and torch.is_grad_enabled()
+        if is_training:
             record("examples", len(inputs))
             time.sleep(machine.example_s * len(inputs))
             machine.follow_cues(f"batch {len(recorded('examples'))}")
-        if self.training and options.overflows_at:
+        if is_training and options.overflows_at:
             factors = torch.where(torch.isin(numbers, torch.tensor(options.overflows_at)), torch.inf, 1.0)
             outputs.register_hook(lambda gradient: gradient * factors[:, None])
         return outputs
+
+
+def with_noise(examples):
+    inputs, *others = default_collate(examples)
+    return inputs + 0.01 * torch.randn_like(inputs), *others
 
 
 class Training:
@@ -54,10 +64,11 @@ class Training:
         torch.manual_seed(0)
         inputs = torch.randn(options.examples, 8)
         self.data = TensorDataset(inputs, inputs[:, :2].sin() + inputs[:, 2:4], torch.arange(options.examples))
-        self.loader = DataLoader(self.data, options.batch, num_workers=options.loaders)
+        collate = with_noise if options.augments else None
+        self.loader = DataLoader(self.data, options.batch, num_workers=options.loaders, collate_fn=collate)
         self.norm = nn.BatchNorm1d(24) if options.normalizes else nn.Identity()
         self.model = Model(nn.Linear(8, 24, bias=not options.normalizes), self.norm, nn.Tanh(), nn.Linear(24, 2))
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), 1e-2, weight_decay=0.1)
+        self.optimizer = getattr(torch.optim, options.optimizer)(self.model.parameters(), 1e-2, weight_decay=0.1)
         self.warm_up = torch.optim.lr_scheduler.LinearLR(self.optimizer, 0.1, total_iters=50)
         self.scaler = torch.amp.GradScaler("cpu", growth_interval=7, enabled=bool(options.overflows_at))
         self.steps = 0
@@ -68,7 +79,11 @@ class Training:
 
     def loss(self, batch):
         inputs, targets, numbers = batch
-        return nn.functional.mse_loss(self.model(inputs, numbers), targets, reduction=options.reduction)
+        outputs = self.model(inputs, numbers)
+        if options.is_contrastive:
+            penalty = 0.01 * self.model[0].weight.square().sum()
+            return nn.functional.cross_entropy(outputs @ targets.T, torch.arange(len(inputs))) + penalty
+        return nn.functional.mse_loss(outputs, targets, reduction=options.reduction)
 
     def step(self, clip=nn.utils.clip_grad_norm_):
         before = self.weights()
@@ -202,7 +217,22 @@ def with_logs(training):
         training.end_epoch()
 
 
+def measuring_gradients(training):
+    """Penalizes the norm of the batch's gradient in every tenth step, and logs its loss before the backward pass."""
+    for _ in range(options.epochs):
+        for batch in training.loader:
+            loss = training.loss(batch)
+            record("log", {"step": training.steps + 1, "training loss": loss.item()})
+            if training.steps % 10 == 9:
+                gradients = torch.autograd.grad(loss, list(training.model.parameters()), create_graph=True)
+                loss = loss + sum(gradient.square().sum() for gradient in gradients)
+            loss.backward()
+            training.step()
+        training.end_epoch()
+
+
 LOOPS = {
+    "measures": measuring_gradients,
     "no loader": without_a_loader,
     "step ahead": reading_a_step_ahead,
     "logs": with_logs,

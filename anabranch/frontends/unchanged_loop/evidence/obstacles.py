@@ -161,7 +161,7 @@ class Evidence:
     def allows_slices(self) -> bool:
         return self.obstacle is None or self.obstacle.allows_slices
 
-    def exchange(self, facts: JobFacts, *, can_slice: bool) -> None:
+    def exchange(self, facts: JobFacts, *, can_slice: bool, divides_calls: bool = False) -> None:
         """Tell the other workers and the user of an obstacle, or learn of theirs."""
         if self.obstacle is None and (number := facts.known(OBSTACLE_FACT)) is not None:
             self.refuse(Obstacle.numbered(number))
@@ -177,10 +177,10 @@ class Evidence:
         outcome = "One worker trains it as it is, and any others are spares. They cannot finish it sooner"
         if can_slice and self.allows_slices:
             outcome = "They can only train slices of each batch"
-        show(
-            f"the script {self.obstacle.value}{self._place}, so workers cannot take its batches in turn. {outcome}. "
-            f"To divide it, {self.obstacle.remedy}"
-        )
+        outcome += f". To divide it, {self.obstacle.remedy}"
+        if divides_calls:
+            outcome = "Its steps stay as they are alone"
+        show(f"the script {self.obstacle.value}{self._place}, so workers cannot take its batches in turn. {outcome}")
 
 
 def failure_of(action: str, error: Exception) -> str:

@@ -55,12 +55,17 @@ class Admitted(NamedTuple):
     examples: int  # of its dataset
     recipe_check: RecipeCheck
     grain: int = 1  # of its parts in lockstep
-    has_whole_steps: bool = False  # In lockstep, one replica's gradient would stand for each.
+    has_whole_steps: bool = False  # In lockstep, every replica's script gets all examples of each.
     may_start_in_lockstep: bool = False  # A second start would let all workers compute the same values.
     lockstep: JobRecipe | None = None  # the job's recipe, if that begins in lockstep
     local_because: str = ""  # why this worker needs local steps nevertheless
     resumed_steps: int = 0  # of this job, which the script's checkpoint has
     data_files: dict[str, str] | None = None  # keyed digests, if the outline does not describe the script's data
+
+    @property
+    def divides_calls(self) -> bool:
+        """Whether the job begins in lockstep with whole steps, in which the workers may divide the model's calls."""
+        return self.lockstep is not None and self.has_whole_steps and self.grain < self.lockstep.step_items
 
 
 def admit(
@@ -204,6 +209,8 @@ def _enter(
     fits_lockstep = not has_whole_steps or (batches.allows_whole_steps and _needs_own_steps(controls, recipe_check))
     method = choose_method(controls, _obstacles(controls, trained, fits_lockstep=fits_lockstep, are_equal=are_equal))
     brief_run.note(grain=grain)
+    if has_whole_steps and batches.takes_one_at_a_time and pace.accumulation == 1:
+        grain = limits_for(batch, trained.model, settings.job.micro_batch).even_part  # for `division/`
     own = _recipe_of(script, pace, method, responses, measures_rates=settings.measures_rates)
     link = RunLink(controls)
     examples = max(1, len(script.loader.dataset))

@@ -2,8 +2,8 @@
 
 Suppose that a step has six batches, and the deal gives this worker the third and the fourth. It trains those, repeats
 the others with the weight 0, and gets the sum of all gradients after the sixth backward pass. The script then clips
-and steps as it does alone. If a step has a single batch, the deal gives each worker a slice of that instead. A script
-that does not fit changes the job to local steps.
+and steps as it does alone. If a step has a single batch, the deal gives each worker a slice of that instead, or some
+rows of the model's calls (`division/`). A script that does not fit changes the job to local steps.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 
 from anabranch.engines import method
 from anabranch.engines.lockstep.holders import LoopOptimizer
@@ -19,10 +20,13 @@ from anabranch.engines.lockstep.replica import Replica, TrainedPart
 from anabranch.engines.lockstep.samples import sample_of
 from anabranch.engines.optimizer.step import OptimizerStep
 from anabranch.frontends.unchanged_loop.dealing import LockstepDealer
+from anabranch.frontends.unchanged_loop.division.divider import CallDivider
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
+from anabranch.frontends.unchanged_loop.membership.course import NAME_FACT
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
 from anabranch.frontends.unchanged_loop.patches.backward import BackwardPass
 from anabranch.frontends.unchanged_loop.patches.operations import unobserved
+from anabranch.frontends.unchanged_loop.repetition.draws import RandomStates
 from anabranch.frontends.unchanged_loop.states import TrackedBatch
 from anabranch.frontends.unchanged_loop.stepping.passes import BackwardPasses
 from anabranch.frontends.unchanged_loop.stepping.steps import ScaledSteps
@@ -47,8 +51,9 @@ class LoopLockstep:
 
     Attributes:
         dealer: Says which batches this worker trains.
+        calls: Divides the model's calls, if the script needs whole batches and those have enough examples.
         makes_step: Whether the optimizers apply the present gradients.
-        exchanged_s: The time for which the current step has waited for its sum.
+        exchanged_s: The time for which the current step has waited for its sum, and for the others' outputs.
         is_serving: Whether the replica is at work. Its saves and loads are not the script's, and begin no pause.
         before_loading: Is called before the model may get a snapshot's weights.
         votes_for_slices: Says whether this worker allows slices after the step with that number.
@@ -60,6 +65,7 @@ class LoopLockstep:
         batches: BatchTracker,
         steps: ScaledSteps,
         passes: BackwardPasses,
+        draws: RandomStates,
         loss: str,
         stack: ExitStack,
     ) -> None:
@@ -67,6 +73,7 @@ class LoopLockstep:
         recipe = admitted.lockstep
         self.dealer = LockstepDealer(recipe.batch, recipe.accumulation) if recipe else LockstepDealer(1, 1)
         self.dealer.is_active = recipe is not None
+        self.calls: CallDivider | None = None
         self.exchanged_s = 0.0
         self.makes_step = False
         self.is_serving = False
@@ -79,7 +86,7 @@ class LoopLockstep:
         assert controls.layout is not None
         self.optimizer_step: OptimizerStep = steps.optimizer_step
         self._recipe = recipe
-        self._is_loss_a_sum = loss == "sum"
+        self._is_loss_a_sum = loss == "sum" and not admitted.has_whole_steps
         self._controls = controls
         self._link = admitted.link
         self._store = controls.store
@@ -92,6 +99,11 @@ class LoopLockstep:
         self._replica = Replica(controls, None, [*holders, steps.scalers], admitted.grain, 0)
         self._replica.can_repeat = False
         self._replica.obstacle = admitted.local_because
+        if admitted.divides_calls:
+            known = admitted.facts.known
+            self.calls = CallDivider(
+                self._replica, recipe.batch, draws, lambda number: known(f"{NAME_FACT} {number}"), self._serving
+            )
         self._gradients = SummedGradients(self, stack, self._may_end_early)
         self._pace = StepPace(recipe.step_items, recipe.batch)
         self._step = admitted.resumed_steps  # the steps that are summed or passed
@@ -160,8 +172,12 @@ class LoopLockstep:
         if isinstance(task, Deal):
             self.dealer.allows_slices = task.previous is not None and ALLOWS_SLICES in task.previous.metrics
             self._pace.begin_part(task)
+            if self.calls is not None:
+                self.calls.begin_step(task)
         elif task is None and replica.has_local_steps:
             self._begin_local_steps(had_state=had_state)
+        elif task is None and self.calls is not None and replica.deal.snapshot.step > self._step:
+            self.calls.pass_step(self._step)
 
     def _begin_local_steps(self, *, had_state: bool) -> None:
         """A replica keeps its weights, since the script may have changed them after the job's last snapshot."""
@@ -175,6 +191,8 @@ class LoopLockstep:
 
     def _end_lockstep(self) -> None:
         self.dealer.is_active = False
+        if self.calls is not None:
+            self.calls.end_step()
         self._paused_weights = []
         self._gradients.close()
         self._controls.weight_checks.after_adoption()
@@ -209,6 +227,8 @@ class LoopLockstep:
             if self._spans_epochs:  # The sum then waits until the script clips or steps.
                 self._weights[len(self._batches) :] = [0.0]
             self._gradients.begin_batch()
+        if self.calls is not None and not self._is_summed:
+            self.calls.begin_pass()
         return self._gradients.before_backward(backward)
 
     @property
@@ -216,8 +236,20 @@ class LoopLockstep:
         """Whether the latest batch counts for nothing in the sum, so that even its real passes give zeros."""
         return self.is_active and bool(self._batches) and not self._items[-1]
 
+    @property
+    def _divided_items(self) -> int | None:
+        """This worker's items of the current step, if it has divided a call in that."""
+        return None if self.calls is None else self.calls.items
+
+    def as_computed(self, batches: list[TrackedBatch]) -> list[TrackedBatch]:
+        """Return the batches of the current step with the sizes that the model has got."""
+        items = self._divided_items
+        return batches if items is None else [replace(batch, size=max(1, items)) for batch in batches]
+
     def _items_of(self, batch: TrackedBatch) -> int:
         """A slice belongs to the data that the script has got, even if its turn was decided apart from that."""
+        if self._divided_items is not None:
+            return self._divided_items
         items = ((self.dealer.divides_batches and self._tracker.batch) or batch).items
         if items is None:
             items = self._recipe.batch if self.has_first_part else 0
@@ -241,6 +273,8 @@ class LoopLockstep:
         return source.is_exhausted or 0 < source.expected_batches <= source.used_count
 
     def after_backward(self, backward: BackwardPass) -> None:
+        if self.calls is not None:
+            self.calls.end_pass()
         self._gradients.after_backward(backward)
 
     @property
@@ -266,7 +300,8 @@ class LoopLockstep:
 
     def sum_gradients(self, loss: float, metrics: Mapping[str, float], prepare: None) -> StepSum | None:
         """Replace this worker's gradients by those of the whole step. Without a sum, its own stand for that."""
-        examples = sum(batch.size for batch, items in zip(self._batches, self._items, strict=True) if items)
+        batches = zip(self.as_computed(self._batches), self._items, strict=True)
+        examples = sum(batch.size for batch, items in batches if items)
         return self._exchange(loss, sum(self._items), examples, len(self._batches))
 
     @unobserved()
@@ -278,10 +313,15 @@ class LoopLockstep:
         had_state = self.has_state
         may_slice = self.dealer.divides_batches and len(replica.deal.replicas) > 1
         votes = {ALLOWS_SLICES: 1.0} if may_slice and self.votes_for_slices(self._step) else {}
-        trained = TrainedPart(items, float(loss), examples, votes, self._pace.exchange_s)
+        waited_s = 0.0
+        if self.calls is not None:
+            votes = self.calls.votes()
+            waited_s = self.calls.waited_s
+        exchange_s = self._pace.exchange_s and self._pace.exchange_s + waited_s
+        trained = TrainedPart(items, float(loss), examples, votes, exchange_s)
         with self._serving():
             total = replica.await_sum(self._task, trained, self._step)
-        self.exchanged_s = time.monotonic() - began
+        self.exchanged_s = time.monotonic() - began + waited_s
         self._is_summed = True
         if total is None and replica.has_local_steps:
             self._begin_local_steps(had_state=had_state)
@@ -323,6 +363,8 @@ class LoopLockstep:
             self._step += 1
         if self.makes_step and self._step <= WATCHED_STEPS and self._buffers != self._checksum_of_buffers():
             self.demand_local_steps("has a model that changes its buffers as it trains")
+        if self.calls is not None:
+            self.calls.end_step()
         self._task = None
         self._batches = []
         self._items = []

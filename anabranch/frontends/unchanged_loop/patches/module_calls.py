@@ -25,7 +25,7 @@ _SLOT = "_compiled_call_impl"
 _HARMLESS_HOOKS = ("torch.", "transformers.", "peft.", "diffusers.", "accelerate.", "wandb.")
 
 #: It gets the module's interceptor, the module, the function that makes the call, and the call's arguments.
-OnCall = Callable[["Interceptor", torch.nn.Module, Callable[[], Any], Any], Any]
+OnCall = Callable[["Interceptor", torch.nn.Module, partial[Any], Any], Any]
 
 
 class Interceptor:
@@ -185,5 +185,19 @@ def _hooks_of_the_script(module: torch.nn.Module) -> list[tuple[dict[int, Any], 
         (inner._forward_hooks, key)
         for inner in module.modules()
         for key, hook in inner._forward_hooks.items()
-        if not (getattr(getattr(hook, "func", hook), "__module__", None) or "").startswith(_HARMLESS_HOOKS)
+        if not _is_harmless(hook)
     ]
+
+
+def has_hooks_of_the_script(module: torch.nn.Module) -> bool:
+    """Whether the script watches any part's inputs, outputs or gradients, or the gradients of any parameter."""
+    for inner in module.modules():
+        if not all(map(_is_harmless, [*inner._forward_pre_hooks.values(), *inner._forward_hooks.values()])):
+            return True
+        if inner._backward_pre_hooks or inner._backward_hooks:
+            return True
+    return any(one._backward_hooks or one._post_accumulate_grad_hooks for one in module.parameters())
+
+
+def _is_harmless(hook: Any) -> bool:
+    return (getattr(getattr(hook, "func", hook), "__module__", None) or "").startswith(_HARMLESS_HOOKS)

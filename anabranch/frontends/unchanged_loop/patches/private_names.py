@@ -20,7 +20,7 @@ PRIVATE_NAMES = {
         _are_functorch_transforms_active _autograd _current_autograd_node _current_graph_task_id
         _is_fwd_grad_enabled _len_torch_function_stack _pop_torch_function_stack _push_on_torch_function_stack
     """,
-    "torch._C._autograd": "_get_sequence_nr",
+    "torch._C._autograd": "_get_current_graph_task_keep_graph _get_sequence_nr _top_saved_tensors_default_hooks",
     "torch._compile": "_disable_dynamo",
     "torch._dynamo.output_graph:OutputGraph": "call_user_compiler",
     "torch:ops.aten.relu.default": "_schema",

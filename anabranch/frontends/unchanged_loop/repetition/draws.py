@@ -79,11 +79,21 @@ class RandomStates:
         self.give_back()
         if place is not None:
             self._unshared = self._unshared or self.state()
-            seed = derive_seed(self._secret, place)
-            self._set(RandomState(seeded_states(seed), self._seeded_accelerators(seed)))
+            self._seed_by(place)
         elif self._unshared is not None:
             self._set(self._unshared)
             self._unshared = None
+
+    @contextmanager
+    def apart(self, place: object) -> Iterator[None]:
+        """Within the block, draw what any worker draws for this place. Afterwards, the earlier draws continue."""
+        with self.undone():
+            self._seed_by(place)
+            yield
+
+    def _seed_by(self, place: object) -> None:
+        seed = derive_seed(self._secret, place)
+        self._set(RandomState(seeded_states(seed), self._seeded_accelerators(seed)))
 
     @cached_property
     def _secret(self) -> str:

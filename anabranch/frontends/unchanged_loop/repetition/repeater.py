@@ -62,6 +62,7 @@ class Repeater:
         has_answered_last: Whether it has answered any in the last batch that had calls.
         first_inputs: Describes the arguments of the first training call that it has seen.
         on_training: Gets the arguments of each training call that really runs.
+        divide: May answer such a call outside the examinations, with the help of other workers. It else returns None.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Repeater:
         self.has_answered_last = False
         self.first_inputs: BatchSample | None = None
         self.on_training: Callable[[Any], None] = lambda _: None
+        self.divide: Callable[[torch.nn.Module, partial[Any]], Any] = lambda *_: None
         self._on_inference = on_inference
         self._draws = draws
         self._examination = examination
@@ -202,7 +204,7 @@ class Repeater:
 
     # --- calls --------------------------------------------------------------------------------------------
 
-    def _on_call(self, token: Interceptor, module: torch.nn.Module, call: Callable[[], Any], arguments: Any) -> Any:
+    def _on_call(self, token: Interceptor, module: torch.nn.Module, call: partial[Any], arguments: Any) -> Any:
         running, output = self._eager_begin(token, module, call, arguments)
         if running is None:
             return output
@@ -214,9 +216,9 @@ class Repeater:
         return output
 
     def _begin_call(
-        self, token: Interceptor, module: torch.nn.Module, run: Callable[[], Any], arguments: Any
+        self, token: Interceptor, module: torch.nn.Module, run: partial[Any], arguments: Any
     ) -> tuple[_RunningCall | None, Any]:
-        """Return the call that must run, or else None and its recorded output."""
+        """Return the call that must run, or else None and its output."""
         is_trained = id(module) in self._trained
         is_checkpointed = self._calls.recomputations.is_checkpointed(token, arguments)
         is_inference = is_trained and not torch.is_grad_enabled() and not is_checkpointed
@@ -233,7 +235,8 @@ class Repeater:
         if self._calls.mode is CallMode.OFF:
             if is_trained:
                 self.on_training(arguments)
-            return running, None
+            output = self.divide(module, run) if is_trained else None
+            return running if output is None else None, output
         with self._evidence.guarding(f"repeating `{type(module).__name__}`"):
             inputs = inputs_of(token, module.training, arguments)
             if is_trained and self.first_inputs is None:

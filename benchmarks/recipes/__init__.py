@@ -1,0 +1,1 @@
+"""Times loops that need their own steps, alone and on two workers."""
