@@ -120,6 +120,7 @@ positions = st.builds(
     merged=count,
     versions=st.lists(count, max_size=4),
     turns=st.lists(count, max_size=4),
+    turns_from=count,
     passes=seconds,
     own_weights=st.booleans(),
     extra_lead=count,

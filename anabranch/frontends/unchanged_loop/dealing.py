@@ -21,10 +21,12 @@ class Turns(NamedTuple):
     Attributes:
         cycle: Whether it trains each batch of the cycle.
         passes: The batches that all workers train for each of the script's.
+        start: The position at which all workers change to this cycle.
     """
 
     cycle: tuple[bool, ...]
     passes: float
+    start: int = 0
 
     @property
     def own_share(self) -> float:
@@ -36,10 +38,10 @@ class Turns(NamedTuple):
         return min(1.0, self.passes * self.own_share)
 
 
-def turns_of(counts: Mapping[int, int], worker: int, passes: float) -> Turns:
+def turns_of(counts: Mapping[int, int], worker: int, passes: float, start: int = 0) -> Turns:
     """Spread each worker's turns evenly over the cycle. `counts` has the number of turns of each."""
     places = sorted(((turn + 0.5) / count, number) for number, count in counts.items() for turn in range(count))
-    return Turns(tuple(number == worker for _, number in places), passes)
+    return Turns(tuple(number == worker for _, number in places), passes, start)
 
 
 class DealtBatch(NamedTuple):
@@ -55,6 +57,15 @@ class Dealer:
     def __init__(self) -> None:
         self.owed = 0.5
         self._last_step: tuple[int, DealtBatch] | None = None
+        self._cycles: list[Turns] = []  # the one in force, and those that begin later
+
+    def in_force(self, announced: Turns, position: int) -> Turns:
+        """Return the turns at this position. The announced `passes` apply at once, since they limit the stride."""
+        if announced not in self._cycles[-1:]:
+            self._cycles.append(announced)
+        begun = [place for place, turns in enumerate(self._cycles) if turns.start <= position]
+        del self._cycles[: max(begun, default=0)]
+        return self._cycles[0]._replace(passes=announced.passes)
 
     def step_turn(self, turns: Turns, step: int) -> DealtBatch:
         """Give all batches of a step the same answer."""

@@ -85,7 +85,7 @@ def status_of(job: JobStatus, incarnation: int) -> LoopStatus:
         is_admitted=incarnation in job.incarnations,
         part=part,
         offset=offset,
-        turns=turns_of(counts, incarnation, positions.passes) if takes_turns else None,
+        turns=turns_of(counts, incarnation, positions.passes, positions.turns_from) if takes_turns else None,
         others={number: at for number, at in training.items() if number != incarnation},
         spares=spares,
         position=position,

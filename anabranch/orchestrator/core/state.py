@@ -122,6 +122,7 @@ class Slicing:
 
     stalls: dict[int, Stall] = field(default_factory=dict)  # by incarnation
     turns: dict[int, int] = field(default_factory=dict)  # by incarnation, if they take turns
+    turns_from: int = 0  # the position at which those replace the earlier ones
     announced: messages.Positions | None = None
     announced_at: float = 0.0
     pauses: PauseForecast = field(default_factory=PauseForecast)

@@ -642,6 +642,7 @@ class Positions(_StrictMessageBase):
     merged: int  # Every worker that trains has passed this position, or is there and has no unmerged work.
     versions: list[Count]  # of the fragments
     turns: list[Count] = []  # each one's batches of a cycle, if they take whole ones in turn
+    turns_from: Count = 0  # the position at which these replace the earlier ones
     passes: Rate = 0.0  # the batches that they then train for each of the script's
     own_weights: bool = False  # the only worker that trains pauses without a merge
     extra_lead: Count = 0  # further batches by which a training worker may lead the others

@@ -445,3 +445,16 @@ def test_only_a_gradient_that_changes_limits_the_stride(signs, expected):
         gradients = draw.normal(size=(16, 4, 256)) + np.resize(signs, 16)[:, None, None] * signal
         transient.add(gradients / np.linalg.norm(gradients, axis=2, keepdims=True))
     assert transient.share == pytest.approx(expected, rel=0.3, abs=0.002)
+
+
+def test_each_batch_keeps_one_owner_although_the_workers_hear_of_new_turns_at_different_positions():
+    plans = [({7: 1, 8: 1, 9: 1}, 0), ({7: 7, 8: 6, 9: 4}, 60), ({7: 1, 8: 2, 9: 3}, 75)]
+    owners = [0] * 120
+    for worker, heard_at in {7: (10, 20), 8: (35, 70), 9: (59, 74)}.items():
+        dealer = Dealer()
+        for position in range(len(owners)):
+            counts, start = plans[sum(at <= position for at in heard_at)]
+            turns = dealer.in_force(turns_of(counts, worker, 1.0, start), position)
+            owners[position] += bool(dealer.turn(turns, position).share)
+        assert turns.own_share == counts[worker] / 6
+    assert owners == [1] * len(owners)

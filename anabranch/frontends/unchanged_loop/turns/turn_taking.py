@@ -152,11 +152,12 @@ class TurnTaking:
         if self._may_repeat and not status.part:
             turn = DealtBatch(0.0)
         elif self._may_repeat and status.turns is not None and index is not None and not is_undecided:
-            batch.share = status.turns.share
+            turns = self._dealer.in_force(status.turns, self._tracker.position)
+            batch.share = turns.share
             if batch.step is None:
-                turn = self._dealer.turn(status.turns, index)
+                turn = self._dealer.turn(turns, index)
             else:
-                turn = self._dealer.step_turn(status.turns, batch.step)
+                turn = self._dealer.step_turn(turns, batch.step)
         else:
             turn = DealtBatch(1.0)
         if turn.share:

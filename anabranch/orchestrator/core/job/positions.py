@@ -26,6 +26,7 @@ def announce(
         merged=_merged_position(state, job, paces),
         versions=[fragment.version for fragment in state.fragments],
         turns=[slicing.turns.get(number, 0) for number in workers] if slicing.turns else [],
+        turns_from=slicing.turns_from,
         passes=1 / job.discount if slicing.turns else 0.0,
         extra_lead=state.plan.extra_lead,
         own_weights=_keeps_own_weights(state, job),

@@ -14,6 +14,7 @@ that has lost all of them goes back to its snapshot.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 
 from anabranch.orchestrator.core.instructions import Instruction, Note
@@ -21,7 +22,7 @@ from anabranch.orchestrator.core.job import links, positions, progress, resting_
 from anabranch.orchestrator.core.lockstep.records import Lockstep
 from anabranch.orchestrator.core.rounds import link_waits
 from anabranch.orchestrator.core.state import JobState, Member, Stall, State
-from anabranch.queue.protocol.messages import ScriptPace
+from anabranch.queue.protocol.messages import Capacity, ScriptPace
 
 ADMITTED_LAG = 8  # batches by which a worker may trail the job when it gets a slice
 ADMITTED_VERSIONS = 4  # A worker that still downloads more of a fragment's versions would hold up every pause.
@@ -32,6 +33,8 @@ PAUSE_S = 10.0  # They wait so long for the end of an evaluation,
 PAUSE_FACTOR = 2  # or this many times as long as their own would take at its speed.
 LONE_PAUSE_S = 1800.0  # Spares have nothing to compare with if the only worker evaluates before them.
 SLOW_LAG_S = 2.0  # A spare on a slow link may trail the job by the batches of this time.
+HANDOVER_S = 1.0  # In this time, the host learns of a worker's position, and that worker of its new turns.
+MAX_HANDOVER_BATCHES = 96  # A worker that has not heard from the host waits before it leads by so many.
 
 
 def review(state: State, now: float, *, replans: bool = False) -> Iterator[Instruction]:
@@ -87,13 +90,28 @@ def _announce(
     paces = _paces(state)
     before = (job.batches, slicing.turns, job.spares)
     job.batches = {number: size for number, size in sizes.items() if number in paces}
-    slicing.turns = {number: count for number, count in turns.items() if number in paces}
     fleet = progress.workers(state)
+    dealt = {number: count for number, count in turns.items() if number in paces}
+    if dealt != slicing.turns:
+        are_all_left = len(slicing.turns) > 1 and slicing.turns.keys() <= dealt.keys()
+        slicing.turns_from = _handover(job, [fleet[number] for number in dealt]) if are_all_left else 0
+        slicing.turns = dealt
     job.spares = {number: fleet[number].least for number in paces if number not in job.batches}
     slowest = min((paces[number].position for number in job.batches), default=0)
     job.done = max(job.done, float(slowest * job.recipe.batch))
     has_changed = job.stage == "trained" or before != (job.batches, slicing.turns, job.spares)
     yield from positions.announce(state, job, paces, now, always=has_changed)
+
+
+def _handover(job: JobState, workers: list[Capacity]) -> int:
+    """Return a position that no worker reaches before it hears of new turns.
+
+    The workers are at different positions. If each changed its turns at once, nobody would train some of the batches
+    between them.
+    """
+    furthest = max(worker.pace.position for worker in workers if worker.pace is not None)
+    batches_per_s = sum(worker.alone_per_s for worker in workers) / job.recipe.batch
+    return furthest + min(MAX_HANDOVER_BATCHES, len(workers) + math.ceil(HANDOVER_S * batches_per_s))
 
 
 def end(state: State, job: JobState, member: Member) -> None:

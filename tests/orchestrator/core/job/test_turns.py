@@ -24,6 +24,21 @@ def test_turns_follow_the_speeds_but_not_their_noise():
     assert job.announced.turns == [2, 1]
 
 
+def test_other_turns_begin_beyond_the_furthest_worker_unless_one_is_gone():
+    job = whole_batches("a", "b", "c")
+    job.speeds = dict.fromkeys("abc", 400.0)
+    job.run(2, "a", "b", "c")
+    equal = job.turns
+    job.speeds["b"] = 200.0
+    job.positions["c"] += 30
+    while job.turns == equal:
+        job.run(0.1, "a", "b", "c")
+    assert 10 < job.announced.turns_from - job.positions["c"] < 30
+    job.run(10, "a", "c")
+    assert job.turns.keys() == {"a", "c"}
+    assert job.announced.turns_from == 0
+
+
 @pytest.mark.parametrize(("accumulation", "turns"), [(1, {"a": 4, "b": 1}), (8, {"a": 6, "b": 1})])
 def test_a_slow_worker_gets_enough_turns_to_keep_its_stride_short(accumulation, turns):
     job = whole_batches("a", "b", accumulation=accumulation)
