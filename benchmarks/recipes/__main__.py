@@ -1,6 +1,6 @@
 """Trains each recipe of `script.py` alone and on a host with default settings, and prints one row for each.
 
-    python -m benchmarks.recipes [RECIPE ...] [--steps 1000] [--speeds 1 1] [--logs FOLDER]
+python -m benchmarks.recipes [RECIPE ...] [--steps 600] [--speeds 1 1] [--logs FOLDER]
 """
 
 from __future__ import annotations
@@ -46,15 +46,16 @@ def row_of(recipe: str, options: argparse.Namespace) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.recipes", description=__doc__.partition("\n")[0])
     parser.add_argument("recipes", nargs="*", choices=list(script.RECIPES))
-    parser.add_argument("--steps", type=int, default=1000)
+    parser.add_argument("--steps", type=int, default=600)
     parser.add_argument("--speeds", type=float, nargs="+", default=[1.0, 1.0], help="one for each worker")
     parser.add_argument("--logs", type=Path, default=Path("runs/recipes"))
     options = parser.parse_args()
     options.logs.mkdir(parents=True, exist_ok=True)
-    print("| recipe | loop | whole command | held-out loss | alone | zeros | alone |")
-    print("| --- | --: | --: | --: | --: | --: | --: |")
+    sys.stdout.write("| recipe | loop | whole command | held-out loss | alone | zeros | alone |\n")
+    sys.stdout.write("| --- | --: | --: | --: | --: | --: | --: |\n")
     for recipe in options.recipes or script.RECIPES:
-        print(row_of(recipe, options), flush=True)
+        sys.stdout.write(row_of(recipe, options) + "\n")
+        sys.stdout.flush()
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 BATCH = 32
 SPEED_VARIABLE = "GPU_SPEED"
-FORWARD_S = 0.07 / float(os.environ.get(SPEED_VARIABLE, "1"))  # for a batch. The backward pass takes twice as long.
+FORWARD_S = 0.15 / float(os.environ.get(SPEED_VARIABLE, "1"))  # for a batch. The backward pass takes twice as long.
 CLASSES = 10
 WORDS = 200
 
@@ -112,7 +112,7 @@ def main(recipe: str, steps: int) -> None:
     with torch.no_grad():
         loss = nn.functional.cross_entropy(model(words[:held_out]), labels[:held_out]).item()
     zeros = (model.hidden.weight == 0).float().mean().item()
-    print(json.dumps({"loss": loss, "zeros": zeros, "loop_s": time.monotonic() - began}))
+    sys.stdout.write(json.dumps({"loss": loss, "zeros": zeros, "loop_s": time.monotonic() - began}) + "\n")
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from anabranch.frontends.unchanged_loop.evidence.obstacles import Obstacle
 from anabranch.frontends.unchanged_loop.member import LoopMember
 from anabranch.frontends.unchanged_loop.membership.admission import Admitted
 from anabranch.frontends.unchanged_loop.membership.pauses import writing_weights
@@ -83,6 +84,8 @@ class LoopWorker:
     def before_batch(self, source: LoaderPass) -> None:
         """Prepare for a loader's next batch. One that is not for training may begin an evaluation."""
         self.optimizers.end_failed_step()
+        if self.optimizers.is_stepping:  # Whether the step counts was decided by the batch before.
+            self.parts.evidence.refuse(Obstacle.LOADING_CLOSURE)
         is_for_training = self._batches.is_for_training(source)
         if not is_for_training and source in self._batches.further_sources and self.mode.may_train_now():
             self._end_pending_step()

@@ -19,7 +19,7 @@ def loop_of(fleet_of):
 
 
 def test_unequal_workers_see_the_whole_contrastive_loss_and_its_whole_gradient(loop_of):
-    fleet = loop_of(loop="measures", is_contrastive=True, evaluates=True, loaders=1)
+    fleet = loop_of(loop="measures", is_contrastive=True, evaluates=True, loaders=1, epochs=3)
     fleet.start_together(fast={"example_s": 0.0004}, medium={"example_s": 0.0008}, slow={"example_s": 0.004})
     fast, _, slow = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
     alone = fleet.result("alone")
@@ -30,7 +30,7 @@ def test_unequal_workers_see_the_whole_contrastive_loss_and_its_whole_gradient(l
 
 
 def test_batch_norm_has_the_same_statistics_on_all_workers(loop_of):
-    fleet = loop_of(loop="measures", normalizes=True, evaluates=True)
+    fleet = loop_of(loop="measures", normalizes=True, evaluates=True, epochs=3)
     fleet.start_together(a=EQUAL, b=EQUAL)
     a, b = fleet.expect_the_model_of_the_script_alone("a", "b", within=0.3)
     assert a.examples + b.examples < 1.6 * fleet.result("alone").examples

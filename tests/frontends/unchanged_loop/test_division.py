@@ -61,8 +61,8 @@ class Worker:
         self.model.zero_grad()
         self.calls.begin_step(deal)
         loss = loss_of(self)
-        items = self.calls.items
         self.calls.begin_pass()
+        items = self.calls.items
         (loss * (self.number == 0 if items is None else items / BATCH)).backward()
         self.calls.end_pass()
         return loss
@@ -72,7 +72,9 @@ class Job:
     """Its workers run one after the other, so each step has a rehearsal that leaves their outputs on the server."""
 
     def __init__(self, stack, model, parts=(8, 4)):
-        self.alone = SimpleNamespace(model=model, call=lambda *inputs, module=model, **named: module(*inputs, **named))
+        self.alone = SimpleNamespace(
+            model=model, call=lambda *inputs, module=model, **named: module(*inputs, **named)
+        )
         self.server = {}
         self.workers = [Worker(number, model, self.server, stack) for number in range(len(parts))]
         self.parts = list(parts)
@@ -317,6 +319,18 @@ def test_a_new_hook_sees_the_whole_batch_at_once(job_of, notes, register):
     for script in (job.alone, *job.workers):
         register(script.model.body[2])
     job.expect_the_step_alone(squares)
+    assert "hooks" in notes[0]
+
+
+def test_a_hook_on_the_outputs_sees_their_own_gradient(job_of, notes):
+    def loss_of(script):
+        outputs = script.call(INPUTS)
+        outputs.register_hook(lambda gradient: gradient.clamp(-0.01, 0.01))
+        return outputs.square().mean()
+
+    job = job_of(Model())
+    job.begin(loss_of)
+    job.expect_the_step_alone(loss_of, rehearses=False)
     assert "hooks" in notes[0]
 
 

@@ -21,7 +21,7 @@ SOURCES = sorted(Path(unchanged_loop.__file__).parent.rglob("*.py"))
 NOT_OF_TORCH = {"_marks", "_sums", "_on_rank_0", "_register_atexit", "_replace", "_asdict"}
 # Only instances have these, so `check_torch` cannot look for them. A worker that lacks one fails at its first use.
 INSTANCE_NAMES = {
-    "module": "_forward_hooks _forward_pre_hooks",
+    "module": "_backward_pre_hooks _forward_hooks _forward_pre_hooks",
     "iterator with processes": """
         _base_seed _dataset_kind _index_queues _send_idx _task_info _tasks_outstanding _worker_queue_idx_cycle
     """,

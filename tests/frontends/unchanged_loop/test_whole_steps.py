@@ -1,6 +1,8 @@
 """A step is divided only if its examples keep the weights that they have alone."""
 
+import itertools
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 import torch
@@ -112,3 +114,44 @@ def test_batches_that_are_drawn_at_the_start_of_each_step_are_new(monkeypatch):
         trained = len(worker.script.forward_passes)
         assert trained < 32
         assert worker.moved["seen"].count_nonzero() > 0.85 * trained * BATCH
+
+
+class ClipsInItsClosure(Script):
+    loads_in_closure = False
+
+    def run(self):
+        batches = enumerate(self._first)
+
+        def closure(of_step):
+            self.model.zero_grad()
+            for number, (inputs, targets) in of_step:
+                self._train(number, number, inputs, targets)
+            self._weigh()
+
+        for _ in range(len(self._first) // self.features.accumulation):
+            of_step = itertools.islice(batches, self.features.accumulation)
+            self._optimizers[0].step(partial(closure, of_step if self.loads_in_closure else list(of_step)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accumulation", [1, 4])
+@pytest.mark.parametrize(("loads_in_closure", "kind"), [(False, "divided"), (True, "falls back")])
+def test_a_closure_trains_all_of_its_batches(monkeypatch, accumulation, loads_in_closure, kind):
+    monkeypatch.setattr(ClipsInItsClosure, "loads_in_closure", loads_in_closure)
+    monkeypatch.setattr(fleet, "Script", ClipsInItsClosure)
+    monkeypatch.setattr(comparison, "Script", ClipsInItsClosure)
+    features = Features(weighing="clamp", accumulation=accumulation, epoch_batches=240)
+    outcome = comparison.compare(features, Fleet((1, 1, 1)))
+    assert (outcome.kind, outcome.faults) == (kind, [])
+
+
+def test_a_pass_within_a_closure_needs_whole_steps():
+    weight = nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.SGD([weight], 0.1)
+    with ExitStack() as stack:
+        steps = ScaledSteps([optimizer], None, [weight], stack, scales_clipping=True)
+        steps.begin(TrackedBatch(4, 2))
+        steps.note_pass()
+        assert not steps.whole_step_reason
+        optimizer.step(steps.note_pass)
+        assert "closure" in steps.whole_step_reason

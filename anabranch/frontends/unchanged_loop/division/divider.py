@@ -21,6 +21,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from anabranch.engines.lockstep.replica import Replica
 from anabranch.frontends.unchanged_loop.division.joining import DividedCall
@@ -42,6 +43,7 @@ MAX_FORMS = 8
 MAX_UNPROVEN_STEPS = 130  # with other replicas
 PATIENCE_S = 2.0  # for the others' outputs, beyond the time in which this worker could compute them
 MAX_RESTING_STEPS = 1024
+HOOKS = "the script's hooks would see only a part of each batch, or of its gradient"
 
 
 class CallDivider:
@@ -89,6 +91,7 @@ class CallDivider:
         self._summed_step: object = None  # within a pass that lockstep sums
         self._step = object()
         self._has_missed = False
+        self._next_hook = 0  # the number that torch would give a hook, after the last divided call
 
     @property
     def is_possible(self) -> bool:
@@ -116,11 +119,15 @@ class CallDivider:
         self._passed_step = step
 
     def begin_pass(self) -> None:
+        """If an obstacle has shown since a call was divided, the step becomes whole again, and `items` None."""
         self._deal = None
-        self._summed_step = self._step
         self._passes += 1
         if self._passes > 1:
             self._keep_whole("the script could read a part's gradients between the backward passes of a step")
+        elif self.items is not None and (self._next_hook != RemovableHandle.next_id or not self.is_possible):
+            self._keep_whole(HOOKS)
+            self.items = None
+        self._summed_step = None if self.items is None else self._step
 
     def end_pass(self) -> None:
         self._summed_step = None
@@ -157,13 +164,13 @@ class CallDivider:
         is_checkpointed = torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
         if step is None or not self.is_possible or is_checkpointed or not torch.is_grad_enabled():
             return None
+        if has_hooks_of_the_script(module) or (self.items is not None and self._next_hook != RemovableHandle.next_id):
+            self._keep_whole(HOOKS)
         call = RowCall.of(module, run, self._batch)
-        if call is None:
+        if call is None or not self.is_possible:
             return None
         form = call.form
         try:
-            if has_hooks_of_the_script(module):
-                raise Undividable("the script's hooks in the model would see only a part of each batch")
             self._try_if_due(call, form, step)
             if deal is None and form in self._proven_forms():
                 outputs = self._run(call, "passed", range(self._least))
@@ -215,6 +222,7 @@ class CallDivider:
         if not all(map(outputs.fits, others)):
             raise Undividable("the shape of the model's outputs depends on the examples of a batch")
         self.items = len(own)
+        self._next_hook = RemovableHandle.next_id
         return divided.join(outputs, others)
 
     def _run(self, call: RowCall, place: str, part: range) -> RowOutputs:

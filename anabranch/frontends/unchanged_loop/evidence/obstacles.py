@@ -40,6 +40,7 @@ class Obstacle(Enum):
     DIVERGENCE = "changes its model by values that differ between the workers, such as its training loss"
     OWN_STEPS = "may end with another model under local steps"
     OWN_COURSE = "evaluates or ends at other steps on each worker, as when it decides by its training loss"
+    LOADING_CLOSURE = "takes its batches from a loader within an optimizer's closure"
 
     @property
     def remedy(self) -> str:
@@ -70,6 +71,7 @@ _AGAINST_SLICES = (
     Obstacle.OTHER_COURSE,
     Obstacle.DIVERGENCE,
     Obstacle.OWN_COURSE,
+    Obstacle.LOADING_CLOSURE,
 )
 
 #: Each completes "To divide it, …".
@@ -95,6 +97,7 @@ _REMEDIES = {
     Obstacle.DIVERGENCE: "base such decisions on a validation, on the step's number or on the gradients",
     Obstacle.OWN_STEPS: "accumulate several batches in each step or pass --loss, and use links that allow lockstep",
     Obstacle.OWN_COURSE: "base such decisions on a validation or on the step's number",
+    Obstacle.LOADING_CLOSURE: "take them before `optimizer.step`, and let the closure use them",
 }
 
 

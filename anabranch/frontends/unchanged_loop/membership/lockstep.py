@@ -218,6 +218,8 @@ class LoopLockstep:
             self._weights = [0.0] * self._recipe.accumulation
             self._gradients.begin(self._weights, lambda: None, shows_loss=self.dealer.divides_batches)
             self._edits.begin_step()  # The script may divide by a count that would include its repetitions.
+        if self.calls is not None and not self._is_summed:
+            self.calls.begin_pass()
         if is_first or not self._batches:
             items = self._items_of(batch)
             weight = float(items > 0) if self._is_loss_a_sum else items / self._recipe.batch
@@ -227,8 +229,6 @@ class LoopLockstep:
             if self._spans_epochs:  # The sum then waits until the script clips or steps.
                 self._weights[len(self._batches) :] = [0.0]
             self._gradients.begin_batch()
-        if self.calls is not None and not self._is_summed:
-            self.calls.begin_pass()
         return self._gradients.before_backward(backward)
 
     @property

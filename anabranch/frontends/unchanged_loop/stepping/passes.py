@@ -66,6 +66,8 @@ class BackwardPasses:
                 self._last_loss /= batch.size
         if is_lockstep:  # The optimizers get the sum of all slices, which needs no correction.
             batch = TrackedBatch(batch.whole, batch.whole)
+        else:
+            self._steps.note_pass()
         if self._steps.state is StepState.EMPTY:
             self._steps.begin(batch)
         factor = self._steps.strides.gradient_factor(batch.share)

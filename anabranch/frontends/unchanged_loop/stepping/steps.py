@@ -78,6 +78,11 @@ class ScaledSteps:
         if batch.size < batch.whole or (batch.share < 1 and self.strides.accumulation > 1):
             self.edits.begin_step()
 
+    def note_pass(self) -> None:
+        """Call this before each backward pass under local steps. `edits` cannot see into a closure."""
+        if self.is_stepping:
+            self.whole_step_reason = "the script computes its gradients in an optimizer's closure"
+
     def set_stride(self, optimizer: torch.optim.Optimizer, share: float, batches: int, repayment: float) -> None:
         """Call this before an optimizer's step, when the number of its batches is known."""
         self.edits.before_step(optimizer, batches)
