@@ -96,6 +96,7 @@ class Replica:
         self._loaded: StepSnapshot | None = None  # the last one that it has taken whole
         self._tried = 0  # the deal for which it has last tried that
         self._answered = 0  # the last deal that it has trained for, or published for
+        self._declined = 0  # the last deal that it has got, and will not answer
         self._expected = 0  # the last deal whose snapshot it has expected to have its own weights
         self._lost_sum = 0  # the lineage whose sum the server no longer had
         self._announced: tuple[Ready | None, float] = (None, 0.0)
@@ -158,6 +159,10 @@ class Replica:
         self.hand_over(step)
         self._transfers.forget()
         return None
+
+    def decline(self, deal: Deal) -> None:
+        """Let `next_task` ask the host for another deal, into which that admits any workers that wait."""
+        self._declined = deal.number
 
     def hand_over(self, step: int) -> None:
         """Give up the job's state. If this worker must leave, and no other has that state, the host gets it first."""
@@ -262,7 +267,7 @@ class Replica:
         controls = self._controls
         is_replica = self._incarnation in deal.replicas
         has_answered = is_replica and deal.number == self._answered
-        retracts = has_answered and self.has_void_answer
+        retracts = has_answered and (self.has_void_answer or deal.number == self._declined)
         has_news = bool(deal.parts) and (wants_snapshot or retracts or bool(self.obstacle or controls.stopped()))
         leaves_founding = self.lineage is None and not deal.replicas and time.monotonic() < self._silent_until
         # The host ignores a message that arrives after its deal is committed.

@@ -43,7 +43,7 @@ from anabranch.hook.brief import brief_run
 from anabranch.hook.options import note_lead
 from anabranch.hook.trackers.runs import script_runs
 
-ARRIVAL_STEPS = 3  # By then, the host has given a job's first worker its part.
+ARRIVAL_STEPS = 3  # A loop with whole steps in lockstep waits for its other workers before so many.
 
 
 class LoopMember:
@@ -154,12 +154,11 @@ class LoopMember:
 
     def await_deal(self) -> bool:
         """In lockstep, wait for the deal of the current step, and return whether it has. The weights may change."""
-        if self.steps <= ARRIVAL_STEPS and self._lockstep.lacks_deal and self._admitted.has_whole_steps:
-            # Such a script may keep masks of its own, which a worker cannot derive for the steps that it misses.
-            self._arrivals.wait(self._position, self._lockstep.give_snapshot)
         if self.must_restart or not self._lockstep.lacks_deal:
             return False
-        self._lockstep.await_deal()
+        # Such a script may keep masks or decide by its outputs, which a worker cannot do in a step that it misses.
+        needs_all = self.steps <= ARRIVAL_STEPS and self._admitted.has_whole_steps
+        self._lockstep.await_deal(lambda replicas: not needs_all or self._arrivals.are_all_among(replicas))
         self._follow_host()
         return True
 

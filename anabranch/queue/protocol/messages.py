@@ -731,7 +731,7 @@ class Ready(Message):
     wants_snapshot: bool = False  # Its script is about to evaluate or to save.
     is_leaving: bool = False  # It waits only to learn whether the job needs a last snapshot from it.
     obstacle: Text = ""  # why it needs local steps from now on
-    retracts: bool = False  # The fragments that it has sent for this deal are void, so it needs another one.
+    retracts: bool = False  # It needs another deal, and any fragments that it has sent for this one are void.
 
 
 class GradientFragment(Message):

@@ -41,6 +41,7 @@ def test_workers_whose_rollouts_end_at_other_steps_start_again_and_agree(machine
     machines.together("repeats_rollouts", loss="")
     expect_one_model_after_a_second_start(machines)
     assert machines.has_learned()
+    assert "trains in lockstep from step 2 on" in machines.host.log.read_text()
 
 
 def test_an_accumulating_loop_that_stops_by_its_loss_sees_whole_steps(machines):

@@ -51,6 +51,12 @@ class Arrivals:
             prepare()
             self._link.wait(have_arrived)
 
+    def are_all_among(self, replicas: int) -> bool:
+        """Whether so many replicas include all workers that are worth waiting for."""
+        status = self._link.status
+        wanted = max(self._expected_workers, 1 + len(status.others) + len(status.spares))
+        return replicas >= wanted or time.monotonic() > self._deadline
+
     def await_rehearsals(self, position: int, batch_s: float) -> None:
         """Such a spare is no faster than this worker, so without a wait it would miss every pause."""
         began = time.monotonic()

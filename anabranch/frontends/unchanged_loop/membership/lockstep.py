@@ -38,6 +38,7 @@ from anabranch.workers.member.versions.adoption import Float32
 
 FIRST_LINEAGE = 1 << 40  # With a worker's incarnation, this names its state after the first step. No deal has it.
 WATCHED_STEPS = 3  # after which a model's buffers are taken to be constant. The host compares them later on.
+ARRIVAL_POLL_S = 0.1
 # The replicas vote with this metric. The sum has it only if all parts do, so every replica reads the same result.
 ALLOWS_SLICES = "allows slices"
 
@@ -155,8 +156,11 @@ class LoopLockstep:
         """Whether the job is in lockstep, and `await_deal` is still due in the current step."""
         return self.is_active and not self._is_dealt
 
-    def await_deal(self) -> None:
-        """Wait for this worker's task in the current step. The weights may change."""
+    def await_deal(self, are_all_there: Callable[[int], bool]) -> None:
+        """Wait for this worker's task in the current step. The weights may change.
+
+        The worker declines each deal until `are_all_there` accepts the number of its replicas.
+        """
         replica = self._replica
         self._is_dealt = True
         self._place = "before a step"
@@ -165,7 +169,9 @@ class LoopLockstep:
             self.before_loading()
         had_state = self.has_state
         with self._serving():
-            task = replica.next_task(self._step)
+            while isinstance(task := replica.next_task(self._step), Deal) and not are_all_there(len(task.replicas)):
+                time.sleep(ARRIVAL_POLL_S)
+                replica.decline(task)
         self._task = task
         self._place = "within a step"
         self.dealer.part = replica.part_of(task) if isinstance(task, Deal) else None
