@@ -1,7 +1,7 @@
 """Tries whether a model gives each example the same outputs in a part of a batch as in the whole batch.
 
 If it does, the parts' gradients add up to the batch's. Dropout is off in the trial, other noise is fixed, and
-BatchNorm uses its running statistics, since `slices.py` gives it a minimum of examples instead.
+BatchNorm uses its running statistics, since `slicing/slices.py` gives it a minimum of examples instead.
 """
 
 from __future__ import annotations
