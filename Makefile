@@ -47,6 +47,7 @@ setup: $(STAMP)  ## create .venv with the pinned dependencies
 
 tools: $(STAMP)  ## install the programs that the quick and slow tests drive
 	$(BIN)/python -m tests.support.tools --install --tier slow
+	$(BIN)/python -c 'import anabranch.merge.kernels.compiled'  # Otherwise a test's processes all compile them at once.
 
 demo: $(DEMO)  ## train with three unequal workers for two minutes
 	$(BIN)/anabranch demo
