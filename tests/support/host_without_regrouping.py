@@ -8,10 +8,15 @@ it would decide whether a worker becomes a spare, and whether the job changes to
 
 import math
 
-from anabranch.cli import main
+from anabranch import cli
 from anabranch.orchestrator.planning import lockstep, switching
 
-if __name__ == "__main__":
+
+def main():
     switching.REGROUP_S = math.inf
     lockstep.NOTICEABLE_S = math.inf
+    cli.main()
+
+
+if __name__ == "__main__":
     main()

@@ -33,6 +33,11 @@ COLLECTED = pytest.StashKey[set[str]]()  # the ids of all tests, including those
 _started: list[str] = []  # by the current test
 
 
+def for_release(*cases):
+    """Return these cases of a parametrized test for the release tier. A tuple has the values of one case."""
+    return [pytest.param(*case if isinstance(case, tuple) else [case], marks=pytest.mark.release) for case in cases]
+
+
 def pytest_addoption(parser):
     parser.addini("smoke_tests", "ids of the quick tests that may start processes", type="linelist")
 
@@ -87,6 +92,14 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.slow)
     long_scopes = {item.parent for item in items if item.get_closest_marker("long")}
     items.sort(key=lambda item: (item.nodeid not in smoke, item.parent not in long_scopes))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_report_teststatus(report):
+    """Name a failed test at once, since a run that is cut off never prints its summary."""
+    if report.failed and report.when == "call":
+        return "failed", f"\nfailed: {report.nodeid}\n", "FAILED"
+    return None
 
 
 def pytest_terminal_summary(terminalreporter, config):

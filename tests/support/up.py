@@ -21,6 +21,7 @@ from tests.support.wait import PATIENCE_S
 from tests.support.zygote import Forked
 
 LOCAL_STEPS = ("--set", "job.method=local")
+WITHOUT_REGROUPING = "tests.support.host_without_regrouping"  # a `program` for `up`
 
 
 @dataclass
@@ -47,9 +48,8 @@ class Running:
 
 @contextmanager
 def up(
-    directory: Path, *arguments: str, popen: type[subprocess.Popen[str]] = Forked, checks_pace: bool = True
+    directory: Path, *arguments: str, popen: type[subprocess.Popen[str]] = Forked, program: str = "anabranch"
 ) -> Iterator[Running]:
-    program = "anabranch" if checks_pace else "tests.support.host_without_regrouping"
     directory.parent.mkdir(parents=True, exist_ok=True)
     log = directory.parent / "up.log"
     for name in ("port", "page-port"):

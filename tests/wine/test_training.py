@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.support import wine
-from tests.support.up import up
+from tests.support.up import WITHOUT_REGROUPING, up
 from tests.support.wait import wait_until_sync
 from tests.support.wine import windows_path
 from tests.wine.conftest import LIMIT_S, Command
@@ -21,7 +21,7 @@ TWO_GPUS = "@echo 0, 580.1, 900, 24000, 3, GPU-a\r\n@echo 1, 580.1, 0, 24000, 0,
 
 @pytest.fixture
 def run(tmp_path):
-    with up(tmp_path / "run", "--stay", "--tls", checks_pace=False) as running:
+    with up(tmp_path / "run", "--stay", "--tls", program=WITHOUT_REGROUPING) as running:
         yield running
 
 

@@ -10,7 +10,7 @@ import torch
 from tests.support.training import evaluating_scripts
 from tests.support.training.evaluating_scripts import EPOCH_STEPS, EPOCHS, HELD_OUT, Net, held_out, metrics_of
 from tests.support.training.launched_workers import LIMIT_S, Workers
-from tests.support.up import LOCAL_STEPS, up
+from tests.support.up import LOCAL_STEPS, WITHOUT_REGROUPING, up
 from tests.support.wait import wait_until_sync
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
@@ -24,7 +24,7 @@ def job(tmp_path):
         def start(kind, *settings, names="ab", **options):
             workers = Workers(tmp_path, stack)
             workers.script, workers.forks = evaluating_scripts, True
-            host = up(tmp_path / "run", "--set", "workers.heartbeat_s=2", *settings, checks_pace=False)
+            host = up(tmp_path / "run", "--set", "workers.heartbeat_s=2", *settings, program=WITHOUT_REGROUPING)
             run = stack.enter_context(host)
             workers.together(run.url, names, kind, **options)
             return workers
@@ -100,6 +100,7 @@ def test_one_worker_evaluates_predictions_that_are_too_large_and_the_other_train
     assert "because its predictions have 73.4 MB" in workers.log("a")
 
 
+@pytest.mark.release
 def test_the_job_ends_although_its_only_evaluator_has_died(job, tmp_path):
     workers = job("trainer", *LOCAL_STEPS, width=70 * 1024, dies="ab")
     wait_until_sync(lambda: any(one.poll() == -9 for one in workers.processes.values()), "one has died", LIMIT_S)

@@ -18,6 +18,7 @@ from tests.support.wait import wait_until_sync
 from tests.support.zygote import ForkedTrainer
 
 SETTINGS = ["--set", "workers.heartbeat_s=1.5", "--set", "leader.lease_s=3"]
+HOST = f"{__package__}.host"
 ROUNDING = 1e-4  # of the way that the weights move
 
 
@@ -44,21 +45,21 @@ class Result:
 class Fleet:
     """A host and its workers, which end when `stack` closes. All run the script with the same `options`."""
 
-    def __init__(self, folder, stack, script="script", settings=(), declared_loss="", checks_pace=False, **options):
-        """`declared_loss` is the launches' `--loss`. A host that `checks_pace` acts on the steps' real times."""
+    def __init__(self, folder, stack, script="script", settings=(), declared_loss="", host=HOST, **options):
+        """`declared_loss` is the launches' `--loss`, and `host` the module that serves as `anabranch`."""
         self.folder = folder
         self._stack = stack
         self._script = script
         self._settings = settings
         self._loss = declared_loss
-        self._checks_pace = checks_pace
+        self._host_program = host
         self._options = options
         self.processes = {}
         self.start("alone", is_alone=True)
         self.start_host()
 
     def start_host(self, *settings):
-        host = up(self.folder / "run", *SETTINGS, *self._settings, *settings, checks_pace=self._checks_pace)
+        host = up(self.folder / "run", *SETTINGS, *self._settings, *settings, program=self._host_program)
         self.host = self._stack.enter_context(host)
 
     def kill_and_restart_host(self, with_server=True):

@@ -20,7 +20,7 @@ def loop_of(fleet_of):
 
 def test_unequal_workers_see_the_whole_contrastive_loss_and_its_whole_gradient(loop_of):
     fleet = loop_of(loop="measures", is_contrastive=True, evaluates=True, loaders=1, epochs=3)
-    fleet.start_together(fast={"example_s": 0.0004}, medium={"example_s": 0.0008}, slow={"example_s": 0.004})
+    fleet.start_together(fast=EQUAL, medium=EQUAL, slow=EQUAL)
     fast, _, slow = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
     alone = fleet.result("alone")
     assert 0.9 * alone.examples > fast.examples > slow.examples

@@ -6,6 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from anabranch.cli import app
+from tests.support.tiers import for_release
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
@@ -14,7 +15,8 @@ PACED = {"example_s": 0.004}
 
 # With local steps from its start, this job ends at a distance of about 0.15.
 @pytest.mark.parametrize(
-    ("script", "step", "distance"), [("script", "40", 0.1), ("lightning_script", "40", 0.1), ("script", "1", 0.3)]
+    ("script", "step", "distance"),
+    [("script", "40", 0.1), *for_release(("lightning_script", "40", 0.1), ("script", "1", 0.3))],
 )
 def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step, distance):
     exact = ["--set", "job.exact_epochs=true"]  # Otherwise the plan may train further examples to save time.
@@ -37,7 +39,7 @@ def test_the_user_changes_the_method_of_a_running_job(fleet_of, script, step, di
 
 
 def test_a_slow_link_ends_lockstep_before_any_gradient_has_crossed_it(fleet_of):
-    fleet = fleet_of(model="regression", width=1000, steps=100_000, checks_pace=True)
+    fleet = fleet_of(model="regression", width=1000, steps=100_000, host="anabranch")
     fleet.send("alone", signal.SIGKILL)
     fleet.start("near", cues={"5": "mark"}, **PACED)
     fleet.await_mark("near")
@@ -46,8 +48,9 @@ def test_a_slow_link_ends_lockstep_before_any_gradient_has_crossed_it(fleet_of):
     assert "far trains in lockstep" not in fleet.host.log.read_text()
 
 
+@pytest.mark.release
 def test_a_trainer_with_another_optimizer_keeps_its_own_steps_on_a_slow_link(fleet_of):
-    fleet = fleet_of(model="regression", width=1000, steps=200, arguments={"optim": "adagrad"}, checks_pace=True)
+    fleet = fleet_of(model="regression", width=1000, steps=200, arguments={"optim": "adagrad"}, host="anabranch")
     fleet.start("near", cues={"5": "mark, join far-may-have-come"}, **PACED)
     fleet.await_mark("near")
     fleet.start("far", link="&max_upload=8Mbit", **PACED)

@@ -6,6 +6,8 @@ import time
 
 import pytest
 
+from tests.support.tiers import for_release
+
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
 PACED = {"example_s": 0.003}
@@ -50,7 +52,7 @@ def test_a_frozen_worker_is_left_behind_and_returns(fleet_of):
     assert frozen.made[-1] == 100
 
 
-@pytest.mark.parametrize("with_server", [False, True])
+@pytest.mark.parametrize("with_server", [*for_release(False), True])
 def test_the_host_is_killed(fleet_of, with_server):
     fleet = fleet_of(arguments=EVALUATIONS)
     fleet.start_together(a={"cues": {"30": "mark"}, "example_s": 0.01}, b={"example_s": 0.01})
@@ -79,7 +81,7 @@ def test_kills_at_random_moments_leave_the_model_of_the_script_alone(fleet_of, n
     fleet.expect_the_model_of_the_script_alone(survivor)
 
 
-@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize("resumes", [False, *for_release(True)])
 def test_the_job_continues_from_its_snapshot_after_it_has_lost_all_workers(fleet_of, resumes):
     fleet = fleet_of(steps=70, arguments=EVALUATIONS)
     fleet.start("first", cues={"53": "SIGKILL"})

@@ -11,16 +11,19 @@ import torch
 
 from tests.support.generated_loops.comparison import draw_job, faults_of_model
 from tests.support.generated_loops.script import Features, Script
+from tests.support.tiers import for_release
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
 EXACT = [
     Features(accumulation=2, read_ahead=1, skips="first", targets="cache", loss="fused"),
-    Features(accumulation=2, heads=3, weighing="hook", epochs=1, epoch_batches=70),
     Features(accumulation=3, heads=3, task_changes="step", weighing="torch's value", epoch_batches=50),
     Features(accumulation=3, sources="by epoch", optimizer="adam", epoch_batches=44),
     Features(accumulation=3, read_ahead=1, skips="resume", optimizer="adam", has_two_optimizers=True),
-    Features(accumulation=4, evaluates=True, epoch_batches=53),
+    *for_release(
+        Features(accumulation=2, heads=3, weighing="hook", epochs=1, epoch_batches=70),
+        Features(accumulation=4, evaluates=True, epoch_batches=53),
+    ),
 ]
 
 
@@ -33,7 +36,7 @@ def seeds():
     """The usual loops skip batches by their content, carry a state, and count their tokens."""
     first, _, last = os.environ.get("ANABRANCH_LOOP_SEEDS", "").partition("-")
     if not first:
-        return [26, 40, 51]
+        return [26, 40, *for_release(51)]
     return list(filter(may_get_lockstep, range(int(first), int(last or first) + 1)))
 
 

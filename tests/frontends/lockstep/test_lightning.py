@@ -6,8 +6,8 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
 
 def test_unequal_workers_log_the_loss_of_the_whole_batch(fleet_of):
-    fleet = fleet_of("lightning_script", optimizer="sgd", batch=8, accumulation=1)
-    fleet.start_together(fast={"example_s": 0.005}, medium={"example_s": 0.008}, slow={"example_s": 0.1})
+    fleet = fleet_of("lightning_script", optimizer="sgd", batch=8, accumulation=1, steps=60)
+    fleet.start_together(**{name: {"example_s": 0.01} for name in ("fast", "medium", "slow")})
     fast, _, slow = results = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
     assert fleet.result("alone").examples > fast.examples > slow.examples
     for result in results:

@@ -2,10 +2,12 @@
 
 import pytest
 
+from tests.support.tiers import for_release
+
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
 
-@pytest.mark.parametrize("script", ["script", "lightning_script"])
+@pytest.mark.parametrize("script", ["script", *for_release("lightning_script")])
 def test_early_fragments_have_their_weights_and_end_once_the_script_changes_one(script, fleet_of):
     """The parts of three workers end within micro-batches, so their last pieces have weights below 1."""
     fleet = fleet_of(script, model="regression", optimizer="sgd", steps=40, fragment_elements=320, reenters_at=30)

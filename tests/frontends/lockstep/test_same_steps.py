@@ -7,6 +7,7 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from tests.frontends.lockstep.fleet import ROUNDING
+from tests.support.up import WITHOUT_REGROUPING
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
@@ -19,7 +20,7 @@ def expect_the_same_log(result, alone, *names):
 
 def test_unequal_workers_weigh_the_tokens_as_the_script_does(fleet_of):
     fleet = fleet_of(model="language")
-    fleet.start_together(fast={"example_s": 0.015}, medium={"example_s": 0.025}, slow={"example_s": 0.05})
+    fleet.start_together(**{name: {"example_s": 0.015} for name in ("fast", "medium", "slow")})
     fast, medium, slow = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
     assert fast.examples > slow.examples > 0
     for result in (fast, medium, slow):
@@ -29,6 +30,13 @@ def test_unequal_workers_weigh_the_tokens_as_the_script_does(fleet_of):
     assert CliRunner().invoke(app, ["export", str(fleet.host.directory), str(exported)]).exit_code == 0
     weights = torch.load(fleet.folder / "fast/weights.pt")
     torch.testing.assert_close(load_file(exported / "model.safetensors"), dict(weights), rtol=0, atol=0)
+
+
+def test_the_parts_follow_the_measured_speeds(fleet_of):
+    fleet = fleet_of(model="regression", batch=8, accumulation=1, steps=20, host=WITHOUT_REGROUPING)
+    fleet.start_together(fast={"example_s": 0.02}, slow={"example_s": 0.5})
+    fast, slow = fleet.expect_the_model_of_the_script_alone("fast", "slow")
+    assert fast.examples > 1.5 * slow.examples > 0
 
 
 def test_four_workers_leave_an_absent_gradient_absent(fleet_of):

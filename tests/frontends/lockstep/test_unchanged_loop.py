@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 from anabranch.cli import app
 from anabranch.engines.departure import UNFINISHED
 from tests.frontends.unchanged_loop.conftest import seeds
-from tests.support.up import LOCAL_STEPS
+from tests.support.tiers import for_release
+from tests.support.up import LOCAL_STEPS, WITHOUT_REGROUPING
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
@@ -25,25 +26,33 @@ def loop_of(fleet_of):
     return partial(fleet_of, script="loop_script", settings=["--set", "job.method=lockstep"])
 
 
-def test_unequal_workers_divide_the_batches_of_each_step(loop_of):
-    fleet = loop_of()
-    fleet.start_together(fast={"example_s": 0.004}, medium={"example_s": 0.008}, slow={"example_s": 0.025})
-    fast, _, slow = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
+def test_unequal_workers_divide_each_step_and_evaluate_and_save_the_weights_of_the_script_alone(loop_of):
+    fleet = loop_of(evaluates=True)
+    fleet.start_together(fast=EQUAL, medium=EQUAL, slow=EQUAL)
+    fast, _, slow = results = fleet.expect_the_model_of_the_script_alone("fast", "medium", "slow")
     assert 0.9 * fleet.result("alone").examples > fast.examples > slow.examples
+    for result in results:
+        assert result.logged("loss") == pytest.approx(fleet.result("alone").logged("loss"), rel=1e-3)
+
+
+def test_the_parts_follow_the_measured_speeds(loop_of):
+    fleet = loop_of(epochs=1, host=WITHOUT_REGROUPING)
+    fleet.start_together(fast={"example_s": 0.005}, slow={"example_s": 0.15})
+    fast, slow = fleet.expect_the_model_of_the_script_alone("fast", "slow")
+    assert fast.examples > 1.5 * slow.examples > 0
 
 
 @pytest.mark.parametrize(
     "options",
     [
-        {"loaders": 2},
-        {"rebuilds": True},
         {"loop": "carrying over", "evaluates": True},
-        {"loop": "carrying over", "clears": True},
         {"loop": "across epochs", "loaders": 1},
         {"loop": "no loader", "evaluates": True},
         {"loop": "step ahead"},
-        {"loop": "accelerate"},
         {"loop": "accelerate", "accumulation": 2, "examples": 122},
+        *for_release(
+            {"loaders": 2}, {"rebuilds": True}, {"loop": "carrying over", "clears": True}, {"loop": "accelerate"}
+        ),
     ],
     ids=lambda options: ", ".join(f"{name}={value}" for name, value in options.items()),
 )
@@ -54,13 +63,7 @@ def test_each_batch_counts_once(loop_of, options):
     assert a.examples + b.examples < 1.5 * fleet.result("alone").examples
 
 
-def test_every_worker_evaluates_and_saves_the_weights_that_the_script_has_alone(loop_of):
-    fleet = loop_of(evaluates=True)
-    fleet.start_together(a=EQUAL, b=EQUAL)
-    for result in fleet.expect_the_model_of_the_script_alone("a", "b"):
-        assert result.logged("loss") == pytest.approx(fleet.result("alone").logged("loss"), rel=1e-3)
-
-
+@pytest.mark.release
 def test_batch_norm_gives_the_weights_of_the_script_alone_and_the_same_statistics_on_all_workers(loop_of):
     fleet = loop_of(normalizes=True, batch=16, examples=960, epochs=4, evaluates=True)
     fleet.start_together(a=EQUAL | {"example_s": 0.0005}, b=EQUAL | {"example_s": 0.001})
@@ -83,6 +86,7 @@ def test_a_joiner_gets_the_optimizer_and_the_scaler_and_skips_the_same_overflows
     assert first.scale == late.scale == alone.scale
 
 
+@pytest.mark.release
 def test_a_killed_worker_costs_only_its_part_of_one_step(loop_of):
     fleet = loop_of()
     fleet.start_together(a=EQUAL | {"cues": {"50": "SIGKILL"}}, b=EQUAL, c=EQUAL)
@@ -91,6 +95,7 @@ def test_a_killed_worker_costs_only_its_part_of_one_step(loop_of):
         assert result.made[-80:] == ALL_STEPS[-80:]
 
 
+@pytest.mark.release
 def test_a_worker_that_misses_the_sum_of_its_step_rejoins_at_the_right_batch(loop_of):
     fleet = loop_of()
     fleet.start_together(
@@ -105,6 +110,7 @@ def test_a_worker_that_misses_the_sum_of_its_step_rejoins_at_the_right_batch(loo
     assert frozen.made[-1] == 100
 
 
+@pytest.mark.release
 def test_the_host_may_be_killed(loop_of):
     fleet = loop_of()
     fleet.start_together(a=EQUAL | {"cues": {"50": "mark"}}, b=EQUAL)
@@ -158,6 +164,7 @@ def test_under_local_steps_a_joiner_gets_the_optimizer_and_the_scaler_too(loop_o
     assert first_step["scale"] > 2**17  # A new scaler has 2**16, and doubles that only after seven steps.
 
 
+@pytest.mark.release
 def test_the_job_changes_to_local_steps(loop_of):
     fleet = loop_of()
     fleet.start_together(a=EQUAL | {"cues": {"30": "mark, join changed"}}, b=EQUAL)

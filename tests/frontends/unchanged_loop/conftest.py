@@ -8,7 +8,7 @@ import pytest
 
 from anabranch.frontends.unchanged_loop.patches.kernels import bind_functions_late
 from tests.support.training import unchanged_loops
-from tests.support.up import LOCAL_STEPS, up
+from tests.support.up import LOCAL_STEPS, WITHOUT_REGROUPING, up
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked
 
@@ -62,10 +62,12 @@ class Machines:
     def restart_host(self, how):
         self.host.child.send_signal(how)
         self.host.child.wait(LIMIT_S)
-        self.host = self._stack.enter_context(up(self.host.directory, "--stay", checks_pace=False))
+        self.host = self._stack.enter_context(up(self.host.directory, "--stay", program=WITHOUT_REGROUPING))
 
     def start_other_host(self, number=1):
-        self.host = self._stack.enter_context(up(self.folder / f"other-run-{number}", "--stay", checks_pace=False))
+        self.host = self._stack.enter_context(
+            up(self.folder / f"other-run-{number}", "--stay", program=WITHOUT_REGROUPING)
+        )
 
     def until(self, condition, what):
         def holds():
@@ -126,5 +128,5 @@ class Machines:
 @pytest.fixture
 def machines(warm, tmp_path, request):
     options = ["--stay", "--archive-mb", "10", *getattr(request, "param", [])]
-    with up(tmp_path / "run", *options, checks_pace=False) as host, ExitStack() as stack:
+    with up(tmp_path / "run", *options, program=WITHOUT_REGROUPING) as host, ExitStack() as stack:
         yield Machines(host, tmp_path, stack)
