@@ -86,7 +86,7 @@ class BagOfWords(RareClass):
         return model(batch["input_ids"]), batch["labels"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_rare_class_is_as_likely_as_alone_unless_each_part_is_clipped_by_itself(monkeypatch):
     job = BagOfWords(Folders())
     alone = runs.alone(job)

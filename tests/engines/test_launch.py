@@ -49,6 +49,7 @@ def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_pat
         assert evaluated[-1]["eval_loss"] == pytest.approx(a["loss"], rel=1e-4), "the final model is evaluated"
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("warm")
 def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(workers, tmp_path):
@@ -61,6 +62,7 @@ def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(wo
     assert launched["history"][0]["loss"] == pytest.approx(alone["history"][0]["loss"], rel=0.05)
 
 
+@pytest.mark.release
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("warm")

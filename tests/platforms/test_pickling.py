@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.workers.common.patching import wrap
+from tests.support.tiers import for_release
 from tests.support.up import up
 
 
@@ -40,9 +41,7 @@ def test_a_copy_has_its_own_methods_back(duplicate):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    "kind", ["loop", "trainer", *(pytest.param(kind, marks=pytest.mark.release) for kind in ("share", "lightning"))]
-)
+@pytest.mark.parametrize("kind", ["loop", *for_release("trainer", "share", "lightning")])
 def test_a_script_trains_under_forkserver(tmp_path, kind):
     variables = {"ANABRANCH_TEST_MEETING": ".", "ANABRANCH_TEST_WORKERS": "1", "ANABRANCH_TEST_STEP_S": "0"}
     with up(tmp_path / "run") as run:

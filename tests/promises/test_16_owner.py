@@ -20,10 +20,11 @@ def check(folder, seed, mode):
     assert done.returncode == 0, f"seed {seed}:\n{done.stdout}\n{done.stderr}"
 
 
+@pytest.mark.release
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("mode", ["on", pytest.param("suspended", marks=pytest.mark.release)])
+@pytest.mark.parametrize("mode", ["on", "suspended"])
 def test_confirmations_hold_with_the_append_only_file(tmp_path, mode):
     check(tmp_path, SEED, mode)
 

@@ -142,6 +142,7 @@ def _sample(checkpoint: Path) -> None:
     assert len(done.stdout) >= 40
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm")
 def test_without_any_worker_left_it_ends_and_says_so(tmp_path: Path) -> None:
     with running(tmp_path / "run", "--minutes", "5", "--workers", "2") as demo:

@@ -129,7 +129,7 @@ def test_a_preference_loss_that_is_still_constant_is_divided_only_if_it_is_known
     assert is_divisible(trainer) == independent
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @WITH_TRL
 @pytest.mark.parametrize("loss", sorted(PAIRWISE))
 def test_the_known_losses_are_means_once_the_model_differs_from_its_reference(loss, tmp_path, monkeypatch):

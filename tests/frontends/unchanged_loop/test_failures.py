@@ -84,6 +84,7 @@ def test_a_cycled_loader_stays_whole_and_survives_a_worker(machines):
     assert set(machines.sizes("a")) == {BATCH}
 
 
+@pytest.mark.release
 def test_the_first_evaluation_waits_for_a_worker_that_the_launcher_is_starting(machines):
     machines.options = ["--starting=2"]
     machines.start("a", "epochs", loss="", arrival_s=LIMIT_S)  # On busy cores, an epoch may outlast the usual wait.

@@ -10,6 +10,7 @@ import random
 import pytest
 
 from tests.frontends.unchanged_loop.conftest import seeds
+from tests.support.tiers import for_release
 from tests.support.training import habits_loop, standin
 
 pytestmark = [
@@ -74,7 +75,7 @@ def compare(machines, habits):
     return counts
 
 
-@pytest.mark.parametrize("seed", seeds(in_ci=2, in_release=16))
+@pytest.mark.parametrize("seed", seeds(in_ci=1, in_release=16))
 def test_harmless_habits_are_divided(machines, seed):
     draw = random.Random(seed)
     habits = {habit for habit in DIVIDED if draw.random() < 0.35}
@@ -85,19 +86,14 @@ def test_harmless_habits_are_divided(machines, seed):
     assert sum(compare(machines, sorted(habits))) < 1.3 * BATCHES, machines.logs()
 
 
-@pytest.mark.parametrize("habits", ["steps_in_hooks flag short_batch", "scaler no_loader vector"])
+@pytest.mark.parametrize("habits", ["steps_in_hooks flag short_batch", *for_release("scaler no_loader vector")])
 def test_steps_count_as_soon_as_they_are_attempted(machines, habits):
     assert sum(compare(machines, habits.split())) < 1.3 * BATCHES, machines.logs()
 
 
 @pytest.mark.parametrize(
     "habit",
-    [
-        habit
-        if habit in ("counter", "ends_at_equal_loss no_loader long_steps")
-        else pytest.param(habit, marks=pytest.mark.release)
-        for habit in REASONS
-    ],
+    [habit if habit == "counter" else pytest.param(habit, marks=pytest.mark.release) for habit in REASONS],
 )
 def test_any_other_habit_trains_on_one_worker_and_says_why(machines, habit):
     compare(machines, [*habit.split(), "scaler"])

@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from anabranch.cli import app
 from anabranch.orchestrator.replay.archive import replay_merges
 from tests.frontends.unchanged_loop.conftest import with_local_steps
+from tests.support.tiers import for_release
 from tests.support.training.unchanged_loops import BATCH
 from tests.support.wait import wait_until_sync
 
@@ -52,6 +53,7 @@ def test_sums_over_unequal_slices_of_a_rebuilt_loader_are_scaled_to_the_whole_ba
     assert replayed.merges > 0
 
 
+@pytest.mark.release
 @with_local_steps
 def test_weights_that_leave_as_arrays_or_lists_are_the_jobs(machines, tmp_path):
     machines.together("exported", "")
@@ -72,7 +74,7 @@ def test_a_sum_that_is_declared_as_a_mean_gets_whole_batches(machines):
     assert machines.notes("a", "odometer") == pytest.approx(machines.notes("alone", "odometer"), rel=0.2)
 
 
-@pytest.mark.parametrize("loop", ["accelerated", "two_networks"])
+@pytest.mark.parametrize("loop", ["accelerated", *for_release("two_networks")])
 def test_other_kinds_of_loop_are_divided(machines, loop):
     machines.together(loop)
     machines.all_succeed()
@@ -100,6 +102,7 @@ def test_each_stage_of_a_script_is_a_job_that_begins_with_its_weights(machines):
     assert machines.notes("a", "weights")[-1] == machines.notes("b", "weights")[-1]
 
 
+@pytest.mark.release
 def test_an_average_that_is_swapped_in_through_state_dicts_does_not_begin_a_new_job(machines):
     machines.together("average_in_a_state_dict", loss="")
     machines.all_succeed()
@@ -107,6 +110,7 @@ def test_an_average_that_is_swapped_in_through_state_dicts_does_not_begin_a_new_
     assert machines.notes("a", "weights")[-1] == machines.notes("b", "weights")[-1]
 
 
+@pytest.mark.release
 def test_a_stage_begins_with_the_lead_workers_weights_if_the_scripts_load_different_ones(machines):
     machines.together("goes_back_to_its_own_best", loss="", a={"best": 0}, b={"best": 1})
     machines.all_succeed()

@@ -50,6 +50,7 @@ def assert_trained_as_alone(machines, name):
     assert machines.has_learned(name)
 
 
+@pytest.mark.release
 def test_two_survivors_keep_their_training_and_divide_the_rest(machines):
     start(machines, "abc", waits_in_epoch=2)
     machines.until(lambda: all(machines.notes(name, "waits") for name in "bc"), "they evaluate other weights")

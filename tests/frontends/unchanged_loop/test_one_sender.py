@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.tiers import for_release
 from tests.support.training import hub_stand_in
 
 SCRIPT = Path(hub_stand_in.__file__).with_name("pushing_script.py")
@@ -11,7 +12,7 @@ PUSHES = {"loop": ["epoch 0", "epoch 1", "epoch 2"], "share": ["by the writer"],
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("front_end", ["loop", "share", pytest.param("trainer", marks=pytest.mark.release)])
+@pytest.mark.parametrize("front_end", ["loop", *for_release("share", "trainer")])
 def test_each_push_is_made_once_and_no_run_is_opened_twice(machines, front_end):
     folder = machines.folder
     machines.options = ["--ignore=MACHINE"]

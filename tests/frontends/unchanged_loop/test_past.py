@@ -61,6 +61,7 @@ def test_the_host_has_the_past_of_a_worker_that_is_gone(machines):
     assert errors == sorted(errors, reverse=True)
 
 
+@pytest.mark.release
 def test_a_moving_average_is_handed_from_worker_to_worker(machines):
     train_until(machines, "a", 3, averages=True)
     start(machines, "b", averages=True, waits_in_epoch=5)

@@ -10,6 +10,7 @@ from anabranch.frontends.unchanged_loop.membership.data_check import DataCheck
 from anabranch.identity.disclosure.schema import check_fact
 from anabranch.workers.sampling.examples import BatchSample
 from tests.frontends.unchanged_loop.conftest import with_local_steps
+from tests.support.tiers import for_release
 from tests.support.training.unchanged_loops import Rows
 
 pytestmark = pytest.mark.timeout(300)
@@ -34,7 +35,7 @@ def test_a_loop_that_fetches_early_and_keeps_its_loss_in_an_attribute_is_divided
 
 
 @with_local_steps
-@pytest.mark.parametrize("script", ["token_loop", "token_trainer"])
+@pytest.mark.parametrize("script", ["token_loop", *for_release("token_trainer")])
 def test_a_language_model_from_scratch_gets_the_orthogonal_outer_step(machines, script):
     for name in "ab":
         machines.run(name, ["-m", f"tests.support.training.{script}"], "", {"NOTES": str(machines.folder)})

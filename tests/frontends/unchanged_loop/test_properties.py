@@ -151,7 +151,7 @@ def check(machines, scenario):
     assert len(set(finished)) <= 1, machines.logs()
 
 
-@pytest.mark.parametrize("seed", seeds(in_ci=len(SCHEDULES), in_release=36))
+@pytest.mark.parametrize("seed", seeds(in_ci=4, in_release=36))
 def test_a_random_loop_ends_as_alone_or_says_why(machines, seed):
     check(machines, drawn(seed))
 
@@ -159,15 +159,20 @@ def test_a_random_loop_ends_as_alone_or_says_why(machines, seed):
 @pytest.mark.parametrize(
     "scenario",
     [
-        Scenario(("best_by_training_loss",), "b dies"),
         Scenario(("class_weights", "offset", "eval_mode", "caught_error"), "on time"),
         Scenario(("early_stopping", "checkpoints", "best_by_validation"), "replaced", "", 4),
-        pytest.param(Scenario(("early_stopping",), "replaced", "", 3), marks=pytest.mark.release),
-        Scenario(("two_optimizers", "accumulation"), "on time", ""),
-        Scenario(("accumulation", "cycle", "folds"), "late", "mean"),
-        Scenario(("accumulation", "best_by_training_loss", "eval_mode", "folds"), "on time", ""),
-        pytest.param(Scenario(("cycle",), "late"), marks=pytest.mark.release),
-        pytest.param(Scenario(("two_optimizers", "checkpoints", "folds"), "late"), marks=pytest.mark.release),
+        *(
+            pytest.param(scenario, marks=pytest.mark.release)
+            for scenario in [
+                Scenario(("best_by_training_loss",), "b dies"),
+                Scenario(("early_stopping",), "replaced", "", 3),
+                Scenario(("two_optimizers", "accumulation"), "on time", ""),
+                Scenario(("accumulation", "cycle", "folds"), "late", "mean"),
+                Scenario(("accumulation", "best_by_training_loss", "eval_mode", "folds"), "on time", ""),
+                Scenario(("cycle",), "late"),
+                Scenario(("two_optimizers", "checkpoints", "folds"), "late"),
+            ]
+        ),
     ],
     ids=str,
 )

@@ -31,6 +31,7 @@ def expect_one_model_after_a_second_start(machines):
     assert machines.notes("a", "weights")[-1] == machines.notes("b", "weights")[-1]
 
 
+@pytest.mark.release
 def test_a_loop_without_a_loader_that_prunes_at_random_has_one_mask(machines):
     machines.together("pruned_without_loader", loss="")
     expect_one_model_after_a_second_start(machines)

@@ -64,7 +64,8 @@ def trackers(machines):
         yield Trackers(machines, runs, variables)
 
 
-@pytest.mark.parametrize("loop", ["plain", pytest.param("accelerate", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("loop", ["plain", "accelerate"])
 def test_a_late_worker_continues_the_run_of_a_killed_one(machines, trackers, loop):
     trackers.start_both(loop, meets_at=35, at=45, does="SIGKILL")
     machines.ends("b")

@@ -38,7 +38,7 @@ def test_each_worker_loads_and_trains_its_batches_and_repeats_its_last_one_for_t
     assert all(step == pytest.approx(earlier, rel=1e-4) for earlier, step in repeated)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("machines", [["--set=job.exact_epochs=true"]], indirect=True)
 def test_a_skipped_first_batch_does_not_cost_the_later_epochs_their_progress(machines):
     machines.together("looks_at_its_first_batch", loss="")

@@ -133,6 +133,7 @@ def test_a_hung_program_does_not_keep_a_plain_up_for_ever(launch, tmp_path, monk
         assert why in run.log.read_text()
 
 
+@pytest.mark.release
 def test_an_invited_worker_that_restarts_in_stage_two_gets_the_best_model_of_stage_one(launch, tmp_path):
     first, second = {"epochs": 3, "best": True}, {"epochs": 2, "rate": 0.003, "evaluates": True}
     with up(tmp_path / "run", *SETTINGS, "--stay", "--tls") as run:

@@ -11,7 +11,7 @@ from tests.support.network.lost_machines import WAYS, await_copy, lose
 from tests.support.training import tidy_loop
 from tests.support.training.tidy_loop import EPOCH_STEPS, EPOCHS, RATE
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.release, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
@@ -41,7 +41,6 @@ def test_a_killed_loop_starts_as_it_did_the_first_time_and_keeps_its_files(tidy)
     assert (tidy.project / "out/log.csv").read_text().split() == ["epoch", *map(str, range(EPOCHS))]
 
 
-@pytest.mark.release
 def test_an_unchanged_loop_that_would_resume_returns_to_the_running_job(tidy):
     shutil.copy(Path(tidy_loop.__file__).with_name("resuming_loop.py"), tidy.project / "train.py")
     launch = tidy.launch("gpu1,gpu2")
@@ -57,7 +56,6 @@ def test_an_unchanged_loop_that_would_resume_returns_to_the_running_job(tidy):
     assert result == {"slope": pytest.approx(3, abs=0.01), "first": 0}
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("method", "lost_steps"), [("lockstep", 1), ("local", 8)])
 def test_the_survivor_keeps_running_when_the_hosts_machine_is_lost(tidy, method, lost_steps):
     tidy.variables["ANABRANCH_JOB__METHOD"] = method

@@ -21,7 +21,7 @@ from anabranch.launch.ssh.launch_folder import LaunchFolder
 from tests.support.network.lost_machines import WAYS, await_copy, lose
 from tests.support.training import hub_stand_in
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.long, pytest.mark.timeout(900)]
 
 SCRIPTS = Path(hub_stand_in.__file__).parent
 STEPS = 240
@@ -177,17 +177,8 @@ def assert_as_alone(job, tmp_path, *, has_gone_back=False):
         assert content == (laptop.project / "out" / name).read_bytes()
 
 
-@pytest.mark.parametrize(
-    ("job", "seed"),
-    [
-        ("trainer", 0),
-        *(
-            pytest.param(*case, marks=pytest.mark.release)
-            for case in [("trainer", 1), ("lightning", 0), ("lightning", 1)]
-        ),
-    ],
-    indirect=["job"],
-)
+@pytest.mark.parametrize("job", ["trainer", "lightning"], indirect=True)
+@pytest.mark.parametrize("seed", [0, 1])
 def test_the_outputs_are_those_of_a_run_alone(job, seed, tmp_path):
     chance = random.Random(f"{job._kind} {seed}")
     events = chance.sample([job.press_ctrl_c, job.kill_the_script, job.add_a_machine], 3)
@@ -206,7 +197,6 @@ def test_the_outputs_are_those_of_a_run_alone(job, seed, tmp_path):
     assert job.steps_on("gpu2")[-1][0] == survivor, "the script has kept running"
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("job", ["trainer"], indirect=True)
 def test_in_lockstep_even_the_evaluations_are_those_of_a_run_alone(job, tmp_path):
     job.laptop.variables["ANABRANCH_JOB__METHOD"] = "lockstep"
@@ -221,7 +211,6 @@ def test_in_lockstep_even_the_evaluations_are_those_of_a_run_alone(job, tmp_path
         )
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("job", ["trainer"], indirect=True)
 def test_the_steps_that_ctrl_c_discards_are_trained_again(job):
     job.start()
@@ -232,7 +221,6 @@ def test_the_steps_that_ctrl_c_discards_are_trained_again(job):
     assert logged(job.laptop.project, "eval_loss")[-1] == (STEPS, pytest.approx(0.01 * STEPS, abs=0.02))
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("job", "is_planned"), [("trainer", True), ("lightning", False)], indirect=["job"])
 def test_a_machine_that_came_after_the_best_checkpoint_gets_it_from_the_hosts_copy(job, is_planned, tmp_path):
     job.start()

@@ -82,6 +82,7 @@ async def test_a_trainer_ends_with_its_own_figures_and_its_files(laptop):
                 await place.until("#script-curves figure:has(figcaption:text-is('train/loss')) .values", "120")
 
 
+@pytest.mark.release
 async def test_a_loop_that_accumulates_ends_with_the_loss_of_a_whole_step(laptop):
     async with followed(laptop, "loop") as (launch, page, browser):
         laptop.pace.touch()
@@ -109,7 +110,8 @@ async def test_a_failed_script_gets_no_green_tick(laptop, kind, says):
             assert "model.pt" not in await report.read(".ending")
 
 
-@pytest.mark.parametrize("kind", [pytest.param("trainer", marks=pytest.mark.release), "loop"])
+@pytest.mark.release
+@pytest.mark.parametrize("kind", ["trainer", "loop"])
 async def test_an_interrupted_launch_does_not_blame_the_network(laptop, kind):
     async with followed(laptop, kind) as (launch, page, browser):
         launch.process.send_signal(signal.SIGINT)

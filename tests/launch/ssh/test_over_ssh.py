@@ -102,6 +102,7 @@ def test_one_command_trains_on_two_machines_and_a_second_sends_only_the_edit(lap
     assert set(laptop.result(slope=2.0)["files"]) == {*sent, "cache"} - {"gone.txt"}
 
 
+@pytest.mark.release
 def test_a_killed_worker_is_restarted_and_an_added_machine_joins_both_without_an_edit(laptop):
     launch = laptop.launch("gpu1")
     laptop.joined("gpu1")
@@ -278,6 +279,7 @@ def test_the_users_own_host_on_loopback_serves_a_machine_that_cannot_reach_it(la
     laptop.result()
 
 
+@pytest.mark.release
 def test_a_killed_host_is_started_again_and_another_terminal_can_stop_the_job(laptop):
     launch = laptop.launch("gpu2", *HOST_HERE)
     launch.says("anabranch: step ")

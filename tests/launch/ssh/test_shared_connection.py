@@ -28,6 +28,7 @@ def test_a_command_gets_its_streams_and_its_status_through_the_socket():
     assert lost.returncode == command_socket.LOST
 
 
+@pytest.mark.release
 def test_all_gpus_train_although_few_sessions_are_left(laptop, machines):
     config, keys = machines.home("laptop") / ".ssh/config", machines.folder / "key.pub"
     control = machines.folder / "shared"

@@ -2,6 +2,7 @@
 
 import json
 import math
+import multiprocessing
 import sys
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -173,4 +174,5 @@ def main():
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # Under `-m`, every other kind of process imports torch again.
     main()

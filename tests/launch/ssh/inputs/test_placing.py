@@ -26,6 +26,7 @@ os.replace("sample.txt", os.path.expanduser(job_file["output_dir"]) + "/sample.t
 """
 
 
+@pytest.mark.release
 @pytest.mark.long
 def test_one_approval_brings_the_data_once_and_the_results_during_the_job(laptop):
     """gpu1 has the view. gpu2 allows no namespace, as a container does, and can link only within its home."""
