@@ -42,8 +42,8 @@ _SLOW_LIMIT_S = 600  # A slow test may need 40 s of a core, and get a tenth of o
 _HOST_LOG_LINES = 40
 _TIDY_S = 15.0  # an async test ends so much before its limit: by itself, with its servers and processes
 
-# An example may take its time: on a loaded machine 0.2 s say nothing about it.
-settings.register_profile("ours", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# An example may take its time: on a loaded machine 0.2 s say nothing about it. Every run draws the same examples.
+settings.register_profile("ours", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("ours")
 
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as a shell's background job: the same

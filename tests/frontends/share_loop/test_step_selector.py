@@ -2,12 +2,12 @@
 
 import re
 import sys
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import islice
 
 import pytest
 import torch
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from torch.optim import lr_scheduler, swa_utils
 from torch.utils.data import DataLoader
@@ -29,7 +29,7 @@ def progress(steps):
     return st.lists(st.integers(0, steps - 1), max_size=2 * steps).map(sorted)
 
 
-def by_epochs():
+def by_epochs(watching=lambda *_: nullcontext()):
     """Returns the rate of each pass by its step, the state after each epoch, and the last saved weight."""
     model, optimizer, loader = parts()
     each_step = lr_scheduler.ExponentialLR(optimizer, 0.9)
@@ -39,7 +39,8 @@ def by_epochs():
     for epoch in job.epochs():
         for batch in job.batches():
             passes.append((epoch, job.step, pytest.approx(rate(optimizer))))
-            train(model, optimizer, batch)
+            with watching(model, passes[-1]):
+                train(model, optimizer, batch)
             each_step.step()
             saved = model.weight.item()
         assert passes[-1][0] == epoch
@@ -57,13 +58,23 @@ def alone():
 @pytest.mark.slow
 @WITH_FIXTURE
 @given(turns=progress(16), has_records=st.booleans())
-def test_every_pass_has_its_steps_rate_and_the_last_ends_with_the_final_model(alone, scripted, turns, has_records):
+@example(turns=[0, 0, 0, 1], has_records=False)  # Two rehearsals follow step 1, and see the rate of step 2.
+def test_every_update_has_its_steps_rate_and_the_last_ends_with_the_final_model(alone, scripted, turns, has_records):
+    @contextmanager
+    def noting_updates(model, one_pass):
+        before = model.weight.item()
+        yield
+        if model.weight.item() != before:
+            updates.append(one_pass)
+
     first = scripted(range(16))
     assert by_epochs()[0][:-1] == [(epoch, step, rate.expected) for epoch, step, rate in alone[0][:-1]]
     run = scripted(turns, first.facts if has_records else {})
-    passes, ends, saved = by_epochs()
+    updates = []
+    passes, ends, saved = by_epochs(noting_updates)
     if turns:  # Otherwise the run may have stopped, and has no records.
-        assert all((epoch, step, rate.expected) in alone[0] for epoch, step, rate in passes)
+        assert len(updates) >= len(turns)
+        assert all((epoch, step, rate.expected) in alone[0] for epoch, step, rate in updates)
         assert ends == [end for end in alone[1] if end in ends or not has_records]
     assert (passes[-1][:2], ends[-1][:2], saved) == ((3, 15), (3, 16), FINAL)
     assert (len(run.counted), run.closed) == (len(turns), ["done"])
